@@ -19,7 +19,7 @@ from subprocess import SubprocessError
 
 import grpc
 
-from tests.bench import report
+from tests.bench import pages, report
 from tests.bench.case import SIZES, Case, Settings
 from tests.bench.cases import CLUSTER, PARTS, all_cases
 from tests.bench.load import LoadError
@@ -112,6 +112,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--dir", default="/var/tmp", help="where the data directories lie; a disk, not a tmpfs")
     parser.add_argument("--etcd", metavar="PROGRAM", help="another etcd than the newest, for example /usr/bin/etcd")
     parser.add_argument("--json", metavar="PATH", help="write all runs there, for python -m tests.bench.pages")
+    parser.add_argument("--write", action="store_true", help="replace the measured rows in the documentation")
     parser.add_argument("--list", action="store_true", help="list the cases with their commands")
     return parser
 
@@ -166,6 +167,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print(report.summary(rows))
     print("minutes: " + ", ".join(f"{part} {spent:.1f}" for part, spent in minutes.items()))
     print("commands: python -m tests.bench --list")
+    if options.write:
+        if not rows or not all(row.runs[kind] for row in rows for kind in KINDS):
+            print("The documentation is unchanged, because not every row has both servers' figures.", file=sys.stderr)
+            return 1
+        scope = " and ".join(f'"{pages.words(case.name)}"' for case in chosen)
+        pages.write(pages.Runs([report.as_json(facts, rows, options.rounds, options.seconds) | {"scope": scope}]))
     return 0 if all(row.runs["kvserver"] for row in rows) else 1
 
 

@@ -267,8 +267,9 @@ def tables(runs: Runs) -> dict[str, str]:
 
 def _measured(runs: Runs) -> Iterator[tuple[str, str, str]]:
     """Yield the name and the text of each table, with the scope of its run."""
+    scope = " and ".join(run["scope"] for run in runs.runs if "scope" in run)
     for name, text in tables(runs).items():
-        yield name, text, ""
+        yield name, text, scope
     for run in runs.others:
         for key in BENCHMARKS.keys() & run.keys():
             for name, text in BENCHMARKS[key](run).items():
@@ -294,18 +295,14 @@ def with_figures(text: str, found: dict[str, str]) -> str:
     return PLACE.sub(lambda place: f"{place[1]}{found[place[2]]}\n{place[4]}" if place[2] in found else place[0], text)
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Write or print the tables."""
-    parser = argparse.ArgumentParser(prog="python -m tests.bench.pages", description=__doc__)
-    parser.add_argument("runs", nargs="*", type=Path, metavar="RUN.json", help="what --json of tests.bench wrote")
-    parser.add_argument("--print", action="store_true", help="write nothing; also shows the tables that no page has")
-    options = parser.parse_args(arguments)
-    runs = Runs([json.loads(path.read_text()) for path in options.runs])
-    places = {place[2]: place[3] for page in pages() for place in PLACE.finditer(page.read_text())}
-    found = updated(places, runs)
-    if options.print:
-        print("\n\n".join(f"{name}:\n\n{text}" for name, text in found.items()))
-        return 0
+def present_places() -> dict[str, str]:
+    """Return the text that each place has now."""
+    return {place[2]: place[3] for page in pages() for place in PLACE.finditer(page.read_text())}
+
+
+def write(runs: Runs) -> None:
+    """Write the figures of the runs into the pages and the picture."""
+    found = updated(present_places(), runs)
     for page in pages():
         old = page.read_text()
         if (new := with_figures(old, found)) != old:
@@ -314,6 +311,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if "fixed" in found:
         PICTURE.write_text(picture(runs))
         print(f"drew {PICTURE}")
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Write or print the tables."""
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.pages", description=__doc__)
+    parser.add_argument("runs", nargs="*", type=Path, metavar="RUN.json", help="what --json of tests.bench wrote")
+    parser.add_argument("--print", action="store_true", help="write nothing; also shows the tables that no page has")
+    options = parser.parse_args(arguments)
+    runs = Runs([json.loads(path.read_text()) for path in options.runs])
+    if options.print:
+        print("\n\n".join(f"{name}:\n\n{text}" for name, text in updated(present_places(), runs).items()))
+    else:
+        write(runs)
     return 0
 
 

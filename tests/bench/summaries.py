@@ -144,6 +144,17 @@ def _measured(quotes: Sequence[Quote], places: Places) -> Iterator[dict[str, str
             }
 
 
+def _headlines(places: Places) -> Places:
+    """Return the README's table. It shows one version, so it is left out until all its rows are of the same one."""
+    lines = list(_measured(HEADLINES, places))
+    versions = {line["version"] for line in lines}
+    if len(versions) != 1:
+        return {}
+    head = ("workload", "members", "kvserver", "compared with", "ratio")
+    figures = table(head, [[line[column] for column in head] for line in lines])
+    return {"headlines": f"{figures}\n\nThese figures are from version {versions.pop()}."}
+
+
 def summaries(places: Places) -> Places:
     """Return the summaries by the name of their marker. A row that has not been measured is left out."""
 
@@ -154,7 +165,7 @@ def summaries(places: Places) -> Places:
     columns = "kvserver", "compared with", "its result"
     lock_columns = "kvserver", "longest wait", "compared with", "its result", "its longest wait"
     return {
-        "headlines": summary(HEADLINES, "members", "kvserver", "compared with"),
+        **_headlines(places),
         "three-members": summary(THREE_MEMBERS, *columns),
         "one-member": summary(ONE_MEMBER, *columns),
         "one-member-with-delay": summary(_with_delay(RELOADS_AND_PUBLISHES, "delayed"), *columns),

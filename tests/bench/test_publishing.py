@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.bench import pages, summaries
-from tests.bench.test_pages import FACTS
+from tests.bench.cases import CLUSTER
+from tests.bench.test_pages import FACTS, run_of
 from tests.bench.workloads.rates import QUEUE_1
 
 pytestmark = pytest.mark.slow
@@ -52,7 +53,27 @@ def test_the_manual_omits_a_row_until_it_is_measured_and_names_each_rows_version
 
 
 def test_the_readme_and_the_manual_quote_the_recorded_results() -> None:
-    places = {place[2]: place[3].strip() for page in pages.pages() for place in pages.PLACE.finditer(page.read_text())}
+    places = {name: text.strip() for name, text in pages.present_places().items()}
     expected = summaries.summaries(places)
     assert {name: places[name] for name in expected} == expected, "python -m tests.bench.pages"
-    assert len(expected["headlines"].splitlines()[2:]) == len(summaries.HEADLINES)
+    assert all(f"| {quote.label} |" in places["headlines"] for quote in summaries.HEADLINES)
+
+
+def test_the_readme_changes_only_when_all_its_rows_are_of_one_version() -> None:
+    row = {"is_latency": True, "results": {"kvserver": {"": [[500, 1, 1]]}, "ZooKeeper": {"": [[250, 1, 1]]}}}
+    first, second = summaries.DISCOVERY.row, summaries.ELECTION.row
+    places = write({}, "1.0", coordination={first: row, second: row})
+    assert places["headlines"].count("1.0") == 1
+    places = write(places, "2.0", coordination={first: row}, scope=f'"{first}"')
+    assert "headlines" not in places
+    places = write(places, "2.0", coordination={second: row}, scope=f'"{second}"')
+    assert places["headlines"].endswith("These figures are from version 2.0.")
+
+
+def test_a_run_of_one_server_load_changes_only_its_row() -> None:
+    puts = tuple(case for case in CLUSTER if pages.words(case.name) == summaries.PUTS.row)
+    before = pages.present_places()
+    after = pages.updated(before, pages.Runs([run_of(puts, 3) | {"scope": f'"{summaries.PUTS.row}"'}]))
+    lines = zip(before["calls"].splitlines(), after["calls"].splitlines(), strict=True)
+    assert [new for old, new in lines if new != old] == [f"| {summaries.PUTS.row} | | | | 3 | 2 | 1.50 |"]
+    assert f"| {summaries.PUTS.label} | 3/s | etcd | 2/s | 1.50 | 1.0 |" in after["three-members"]
