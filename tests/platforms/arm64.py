@@ -10,6 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.campaigns.summary import print_summary
 from tests.docs.readme_sample import running_sample
 from tests.platforms import pythons
 
@@ -58,6 +59,7 @@ def main() -> None:
         print(f"the program printed {sample.output}")
         check_architecture("the program", sample.program_pid)
         check_architecture("the embedded server", sample.server_pid)
+    print_summary("the README's sample ran with its embedded server")
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ import time
 from tests.campaigns.faults.checker import HistoryError
 from tests.campaigns.soak.campaign import Campaign
 from tests.campaigns.soak.fleet import SABOTAGES
+from tests.campaigns.summary import print_summary
 from tests.support.clusters import GENUINE, OURS
 
 
@@ -39,7 +40,12 @@ def main() -> int:
         except HistoryError as error:
             print(error)
             return 1
-    print(f"{(time.monotonic() - began) / 60:.1f} minutes: {campaign.record}")
+    minutes = (time.monotonic() - began) / 60
+    record = campaign.record
+    print(record)
+    print_summary(
+        f"{len(record.faults):,} faults and {len(record.runs):,} tasks in {minutes:.0f} min; 0 violations"
+    )
     return 0
 
 

@@ -1,1 +1,1 @@
-"""Runs the campaigns of ``docs/trust.md``, and writes its table from their output."""
+"""Runs the checks of a release, records their results, and writes them into the manual. Read ``catalog.py`` first."""

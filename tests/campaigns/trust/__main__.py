@@ -1,85 +1,98 @@
-"""Runs the campaigns of docs/trust.md and writes its table. Exits with 1 unless every row of the table has passed."""
+"""Runs the campaigns of docs/trust.md, or all that a release requires, and writes the results into the manual."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import platform
-import subprocess
 import sys
-import time
+from collections.abc import Sequence
 from pathlib import Path
 
-from kvserver import __version__
-from tests.campaigns.trust.catalog import CAMPAIGNS, Campaign
-from tests.campaigns.trust.runner import ROOT, Result, run_lanes
-from tests.campaigns.trust.table import Run, load, render, save, write_table
-
-PAGE = ROOT / "docs/trust.md"
-RESULTS = ROOT / "tests/campaigns/trust/results.json"
-NETWORK_RESULTS = ROOT / "tests/campaigns/network/RESULTS.md"
-LOGS = ROOT / "build/trust"
+from tests.campaigns.trust.catalog import CAMPAIGNS, STEPS
+from tests.campaigns.trust.pages import TABLES, Table, write_table
+from tests.campaigns.trust.requirements import missing
+from tests.campaigns.trust.results import Attempt, Results
+from tests.campaigns.trust.runner import LOGS, run_steps
+from tests.campaigns.trust.step import ROOT, Step
 
 
-def _git(*arguments: str) -> str:
-    return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True).strip()
+def run(root: Path, steps: list[Step], tables: Sequence[Table]) -> None:
+    """Run the steps, and record each result as it arrives. If anything is missing, exit before the first step."""
+    if lacking := missing(steps):
+        lines = [f"  {thing}, for {', '.join(names)}" for thing, names in lacking.items()]
+        advice = "Provide them, or select other steps with ONLY=. On Debian, run: .ci/install-programs --release"
+        sys.exit("\n".join(["Nothing has run, because these are missing:", *lines, advice]))
+    results = Results(root)
+
+    def report(step: Step, attempt: Attempt) -> None:
+        results.add(step, attempt)
+        for table in tables:
+            write_table(root, table, results)
+        print(f"{step.name} ({attempt.seconds} s): {results.describe(step)}", flush=True)
+
+    print(f"Steps to run: {len(steps)}. Their logs are in {root / LOGS}.", flush=True)
+    asyncio.run(run_steps(root, steps, report))
 
 
-def new_run() -> Run:
-    """Describe the code under test and the machine."""
-    commit = _git("rev-parse", "--short=8", "HEAD")
-    without_results = [f":!{path.relative_to(ROOT)}" for path in (PAGE, RESULTS, NETWORK_RESULTS)]
-    if _git("status", "--porcelain", "--", ".", *without_results):
-        commit += " with uncommitted changes"
-    machine = f"{os.cpu_count()} {platform.system()} cores with Python {platform.python_version()}"
-    return Run(__version__, commit, time.strftime("%Y-%m-%d", time.gmtime()), machine)
+def print_status(root: Path, steps: list[Step]) -> int:
+    """Print each step's result. Return 0 if all have passed on the present code, and otherwise 1."""
+    results = Results(root)
+    remaining = results.remaining(steps)
+    seconds = 0
+    print()
+    for step in steps:
+        latest = results.latest(step)
+        if step not in remaining:
+            seconds += sum(attempt.seconds for attempt in results.attempts(step))
+            print(f"ok    {step.name:21} {results.describe(step)}")
+        elif latest is not None and latest.passed:
+            print(f"open  {step.name:21} passed on other code, at {latest.commit}")
+        else:
+            print(f"open  {step.name:21} {results.describe(step)}")
+    passed = len(steps) - len(remaining)
+    print(f"{passed} of {len(steps)} steps have passed on this code. Their times add up to {seconds / 60:.0f} min.")
+    return 1 if remaining else 0
 
 
-def update(campaigns: list[Campaign], only: list[str], run: Run, *, page: Path, results: Path, logs: Path) -> list[str]:
-    """Run the named campaigns and keep the others' results. Return the names of all that have not passed."""
-    runs = [*load(results, [campaign for campaign in campaigns if campaign.name not in only]), run]
-    began = time.monotonic()
-
-    def publish() -> None:
-        save(results, runs)
-        write_table(page, render(campaigns, runs))
-
-    def report(campaign: Campaign, result: Result) -> None:
-        run.results[campaign.command] = result
-        run.seconds = round(time.monotonic() - began)
-        publish()
-        print(f"{campaign.name} ({result.seconds} s): {result.text}", flush=True)
-
-    publish()  # an interrupted run must not leave older figures in its rows
-    asyncio.run(run_lanes([campaign for campaign in campaigns if campaign.name in only], logs, report))
-    passed = {command for each in runs for command, result in each.results.items() if result.passed}
-    return [campaign.name for campaign in campaigns if campaign.command not in passed]
+def check_release(root: Path, steps: list[Step], chosen: list[Step], tables: Sequence[Table]) -> int:
+    """Run those of the chosen steps that have not passed on the present code. Return 0 only if all steps have."""
+    run(root, Results(root).remaining(chosen), tables)
+    return print_status(root, steps)
 
 
-def main() -> None:
-    """Run the command."""
-    names = [campaign.name for campaign in CAMPAIGNS]
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.trust",
         description=__doc__,
-        epilog="campaigns:\n" + "\n".join(f"  {campaign.name}: {campaign.command}" for campaign in CAMPAIGNS),
+        epilog="steps:\n" + "\n".join(f"  {step.name}: {step.command}" for step in STEPS),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument(
-        "--only", nargs="+", choices=names, default=names, metavar="NAME", help="repeat only some of: %(choices)s"
-    )
-    only = parser.parse_args().only
+    names = [step.name for step in STEPS]
+    parser.add_argument("--only", nargs="+", choices=names, default=[], metavar="NAME", help="run only these steps")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--release", action="store_true", help="run what has not passed on this code; fail until all has")
+    mode.add_argument("--status", action="store_true", help="run nothing, and list the results of a release's steps")
+    return parser
+
+
+def main() -> int:
+    """Run the command."""
+    parser = _parser()
+    options = parser.parse_args()
+    named = [step for step in STEPS if step.name in options.only]
+    if options.status:
+        return print_status(ROOT, named or STEPS)
     if platform.system() != "Linux":
-        parser.error("these campaigns need Linux")
-    print(f"The logs are in {LOGS}.", flush=True)
-    try:
-        remaining = update(CAMPAIGNS, only, new_run(), page=PAGE, results=RESULTS, logs=LOGS)
-    except KeyboardInterrupt:
-        sys.exit("Interrupted. The table shows the unfinished campaigns as not run.")
-    if remaining:
-        sys.exit(f"Some campaigns have not passed. To run them: make campaign NAME=trust ONLY='{' '.join(remaining)}'")
+        parser.error("these steps need Linux")
+    if options.release:
+        return check_release(ROOT, STEPS, named or STEPS, TABLES)
+    run(ROOT, named or CAMPAIGNS, TABLES)
+    return print_status(ROOT, named or CAMPAIGNS)
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit("Interrupted. The results of the finished steps are stored, and make release-check runs the others.")

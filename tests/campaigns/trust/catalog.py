@@ -1,213 +1,346 @@
-"""The campaigns, in the order of the table and sized for two cores."""
+"""All that a release requires, sized for two cores, and the campaigns that ``make campaign`` offers."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from enum import Enum, auto
+from tests.campaigns.trust.step import EVERYTHING, Lane, Step
 
+_DATABASES = ("postgres", "mariadbd", "mariadb")
+_NETWORK = ("root", "unshare", "nsenter", "ip", "nft", "vde_switch", "wirefilter", "haproxy")
+_BROWSER = ("chromium", "chromedriver")
+_OTHER_CLIENTS = ("go", "curl", "h2load", "wrk", "node", "npm", "php", "dig")
+_DAEMONS = ("systemctl", "systemd-resolved", "nginx", "pgbouncer", "dnsmasq", "prometheus", "promtool")
+_LONG_SUITES = ("history", "strace", *_DATABASES, *_NETWORK, *_BROWSER, *_OTHER_CLIENTS, *_DAEMONS)
 
-class Lane(Enum):
-    """The lanes run in parallel, each with one campaign at a time."""
+_OLD_PACKAGES = (
+    "earlier releases need protobuf 6",
+    "the counts include the calls within dependencies",
+    "pydantic 2.9 does not accept",
+    "this version of pydantic-settings",
+    "this exporter mislabels",
+)
 
-    BUSY = auto()
-    """In real time, under load."""
-    WAITING = auto()
-    """In real time, mostly waiting for timers."""
-    SIMULATED = auto()
-    """In virtual time, and therefore at the lowest priority."""
+_MAIN_SUITE = Step("test", "Python 3.11 on Debian 12, x86-64: the main suite", "make test", inputs=EVERYTHING)
 
+_QUICK_CHECKS = [
+    Step("lint", "Style, types and import contracts", "make lint", inputs=EVERYTHING, prints_result=False),
+    Step("docs", "The manual builds, and its search works", "make test-search", needs=_BROWSER, inputs=EVERYTHING),
+    Step("wheel", "A wheel installs and runs", "python -m tests.platforms.installation wheel", needs=("commit",)),
+    Step("git-url", "A git URL installs and runs", "python -m tests.platforms.installation git", needs=("commit",)),
+    Step("demo", "The tour runs", "make demo", prints_result=False),
+    Step(
+        "call-counts",
+        "Common operations cost at most 5 % more calls than in the last release",
+        "make bench NAME=calls",
+        needs=("history",),
+        prints_result=False,
+    ),
+]
 
-@dataclass(frozen=True)
-class Campaign:
-    """A row of the table. The command must print a summary, and exit with 0 only if the guarantee held."""
+_OTHER_PLATFORMS = [
+    *(
+        Step(
+            f"python-{version}",
+            f"Python {version}: the main suite",
+            f"python -m tests.platforms {version} --make-test",
+            needs=("micromamba",),
+        )
+        for version in ("3.12", "3.13", "3.14")
+    ),
+    Step(
+        "python-3.15",
+        "Python 3.15: the quick tests of the recipes, the client, HTTP/2 and storage",
+        "python -m tests.platforms newest --short",
+        needs=("micromamba",),
+    ),
+    Step(
+        "oldest",
+        "The oldest allowed dependencies: the main suite, and a few tests with each later protobuf",
+        "make test-minimum",
+        expected_skips=_OLD_PACKAGES,
+    ),
+    Step(
+        "oldest-short",
+        "The oldest allowed dependencies: the slow tests of the integrations",
+        "python -m tests.platforms oldest --short",
+        expected_skips=_OLD_PACKAGES,
+    ),
+    Step(
+        "arm64",
+        "Linux on 64-bit ARM, emulated by qemu",
+        "python -m tests.platforms.arm64",
+        needs=("micromamba", "qemu-aarch64-static"),
+    ),
+    Step(
+        "windows",
+        "[Windows](#windows), under Wine: a few tests",
+        "python -m tests.platforms windows --short",
+        needs=("micromamba", "wine", "x86_64-w64-mingw32-ld"),
+        expected_skips=("Windows ", "needs Linux for "),
+    ),
+]
 
-    name: str
-    guarantee: str
-    command: str
-    lane: Lane
-    timeout_seconds: float = 1800
+_SLOW_SUITES = [
+    Step(
+        "test-slow",
+        "Python 3.11: the slow suite, with the recipes on etcd 3.7.4, and some of them on 3.5.1",
+        "make test-slow",
+        needs=_LONG_SUITES,
+        expected_skips=("make test-search$",),
+    ),
+    Step("test-release", "Python 3.11: the release suite", "make test-release", needs=_LONG_SUITES),
+]
 
+PLATFORMS = [_MAIN_SUITE, *_SLOW_SUITES, *_OTHER_PLATFORMS]
+"""The rows of the table in ``docs/versions.md``."""
+
+_BENCHMARKS = [
+    Step(f"bench-{name}", "Figures for the README", f"{command} --rounds 3 --write", needs=needs, prints_result=False)
+    for name, command, needs in [
+        ("puts", "python -m tests.bench --members 3 --only 'put to every member 100x1'", ("go", "h2load")),
+        ("cluster", "python -m tests.bench.cluster", ("go",)),
+        ("peers", "python -m tests.bench.peers", ("history", "redis-server")),
+        ("coordination", "python -m tests.bench.coordination", ("redis-server", "nats-server", "java", "zookeeper")),
+    ]
+]
 
 CAMPAIGNS = [
-    Campaign(
+    Step(
         "robustness",
-        "[Reads and writes are linearizable, and watches miss nothing](#linearizability-tests)",
+        "Reads and writes are linearizable, and watches miss nothing",
         "python -m tests.foreign.robustness --runs 26 --jobs 1 --folder build/trust/robustness",
         Lane.BUSY,
+        needs=("go",),
     ),
-    Campaign(
+    Step(
         "kills",
         "An acknowledged write survives `kill -9`",
         "python -m tests.campaigns.faults --rounds 10 --seed 7",
         Lane.BUSY,
     ),
-    Campaign(
+    Step(
+        "power-loss",
+        "An acknowledged write survives a power loss",
+        "python -m tests.campaigns.power_loss --seed 7",
+        Lane.BUSY,
+        needs=("strace",),
+    ),
+    Step(
         "failover",
         "An acknowledged write survives the loss of the leader",
         "python -m tests.integration --kills 5 --seed 7",
         Lane.BUSY,
     ),
-    Campaign(
+    Step(
         "raft",
-        "[Raft stays safe when messages, writes and crashes are reordered](#raft-explorer)",
+        "Raft stays safe when messages, writes and crashes are reordered",
         "python -m tests.campaigns.raft_explorer --seconds 1200",
         Lane.SIMULATED,
-        timeout_seconds=7200,  # Its seconds are CPU time, of which this lane gets the least.
     ),
-    Campaign(
+    Step(
+        "replicas",
+        "Replicas that apply one log by different paths agree",
+        "python -m tests.campaigns.replicas --seed 7",
+        Lane.SIMULATED,
+    ),
+    Step(
         "sim",
         "A cluster survives power losses, disk faults and clock skew",
         "python -m tests.campaigns.sim --seeds 100 --processes 1",
         Lane.SIMULATED,
     ),
-    Campaign(
+    Step(
         "sim-mutants",
         "The cluster simulation detects bugs",
         "python -m tests.campaigns.sim --mutants",
         Lane.SIMULATED,
     ),
-    Campaign(
+    Step(
         "forming",
         "Bootstrap and member replacement cause no split brain",
         "python -m tests.campaigns.sim.forming --seeds 5000",
         Lane.SIMULATED,
     ),
-    Campaign(
+    Step(
         "forming-mutants",
         "The bootstrap simulation detects bugs",
         "python -m tests.campaigns.sim.forming --mutants",
         Lane.SIMULATED,
     ),
-    Campaign(
+    Step(
         "healing",
         "A cluster heals after partitions and lost, rolled-back or cloned disks",
         "python -m tests.cluster.trials",
         Lane.WAITING,
+        needs=("root", "ip"),
     ),
-    Campaign(
+    Step(
         "fuzz",
-        "[Malformed input does not crash or hang the server's parsers](#fuzzing)",
+        "Malformed input does not crash or hang the server's parsers",
         "python -m tests.campaigns.fuzz --seconds 20 --seed 7",
         Lane.BUSY,
     ),
-    Campaign(
+    Step(
         "chaos",
-        "[The recipes keep their guarantees under faults](#chaos-campaign)",
+        "The recipes keep their guarantees under faults",
         "python -m tests.campaigns.chaos --seconds 300 --seed 7",
         Lane.BUSY,
     ),
-    Campaign(
+    Step(
         "chaos-etcd",
-        "The recipes also keep them on etcd",
+        "The recipes also keep their guarantees on etcd",
         "python -m tests.campaigns.chaos --seconds 120 --seed 7 --server etcd",
         Lane.BUSY,
+        needs=("go",),
     ),
-    Campaign(
+    Step(
         "network",
-        "[The recipes recover from network faults within seconds](#network-faults)",
+        "The recipes recover from network faults within seconds",
         "python -m tests.campaigns.network --page tests/campaigns/network/RESULTS.md",
         Lane.BUSY,
+        needs=_NETWORK,
     ),
-    Campaign(
+    Step(
         "model-tasks",
-        "[Tasks make progress under faults](#model-test)",
+        "Tasks make progress under faults",
         "python -m tests.campaigns.engine_model tasks --seeds 300",
         Lane.SIMULATED,
     ),
-    Campaign(
+    Step(
         "model-pubsub",
         "Pub/sub accounts for every message through deploys",
         "python -m tests.campaigns.engine_model pubsub --seeds 300",
         Lane.SIMULATED,
     ),
-    Campaign(
+    Step(
         "model-config",
         "Each process uses the intended configuration or reports a problem",
         "python -m tests.campaigns.engine_model config --seeds 300",
         Lane.SIMULATED,
     ),
-    Campaign(
+    Step(
         "model-discovery",
         "Discovery converges on the healthy instances",
         "python -m tests.campaigns.engine_model discovery --seeds 300",
         Lane.SIMULATED,
     ),
-    Campaign(
+    Step(
         "model-locks",
         "Locks and elections keep their limits through deploys",
         "python -m tests.campaigns.engine_model locks --seeds 300",
         Lane.SIMULATED,
     ),
-    Campaign(
+    Step(
         "fencing",
         "A former holder's guarded write is rejected",
         "python -m tests.recipes.paused --rounds 200",
         Lane.WAITING,
     ),
-    Campaign(
+    Step(
         "kvctl-lock",
         "A program under `kvctl lock` ends before the next begins",
         "python -m tests.recipes.tools.ctl.process.trials --trials 100",
         Lane.WAITING,
     ),
-    Campaign(
+    Step(
         "calls",
         "Idempotent calls survive restarts and kills, and no POST arrives twice",
         "python -m tests.campaigns.calls --callers 50",
         Lane.BUSY,
     ),
-    Campaign(
+    Step(
         "storage-soak",
-        "[Storage needs no operator](#storage-soak)",
+        "Storage needs no operator",
         "python -m tests.campaigns.storage_soak --budget-mib 4 --times 50 --seed 7",
         Lane.BUSY,
     ),
-    Campaign(
+    Step(
         "storage-recovery",
         "A cluster recovers from a full store or disk",
         "python -m tests.campaigns.storage_soak.recovery --seed 7",
         Lane.BUSY,
+        needs=("root", "unshare"),
     ),
-    Campaign(
+    Step(
         "ageing",
-        "[Nothing grows with instances and names that are gone](#ageing)",
+        "Nothing grows with instances and names that are gone",
         "python -m tests.campaigns.ageing --seed 7",
         Lane.BUSY,
     ),
-    Campaign(
+    Step(
+        "soak",
+        "Under lasting faults, an application loses no work and its memory stays level",
+        "python -m tests.campaigns.soak --seconds 600 --seed 7",
+        Lane.WAITING,
+    ),
+    Step(
         "frameworks",
         "Under application servers, nothing runs twice",
         "python -m tests.campaigns.frameworks",
         Lane.WAITING,
+        needs=("faketime",),
     ),
-    Campaign(
+    Step(
         "outbox",
-        "[Every committed event takes effect once, in its key's order](#outbox-campaign)",
+        "Every committed event takes effect once, in its key's order",
         "python -m tests.campaigns.outbox --seconds 60 --seed 7",
         Lane.WAITING,
+        needs=("go", *_DATABASES),
     ),
-    Campaign(
+    Step(
         "outbox-planted",
         "The outbox campaign detects bugs",
         "python -m tests.campaigns.outbox --planted --seed 7",
         Lane.BUSY,
+        needs=_DATABASES,
     ),
-    Campaign(
+    Step(
         "wagtail",
         "Wagtail runs on the Django backend, on PostgreSQL with `ATOMIC_REQUESTS`; with the outbox, it loses no job",
         "python -m tests.campaigns.wagtail_site",
         Lane.BUSY,
+        needs=("postgres",),
     ),
-    Campaign(
+    Step(
         "embedded-kills",
         "An embedded server loses nothing",
         "python -m tests.campaigns.embedded --kills 200 --events 0 --seed 7",
         Lane.BUSY,
     ),
-    Campaign(
+    Step(
         "embedded-directories",
         "An embedded store survives copies, restores, moves and deletions",
         "python -m tests.campaigns.embedded --kills 0 --events 60 --seed 7",
         Lane.BUSY,
     ),
 ]
+"""The rows of the table in ``docs/trust.md``."""
+
+STEPS = [*_QUICK_CHECKS, _MAIN_SUITE, *_OTHER_PLATFORMS, *_BENCHMARKS, *_SLOW_SUITES, *CAMPAIGNS]
+"""The steps of a release in the order in which they run, with the quick ones first."""
+
+CAMPAIGN_TARGETS = (
+    "trust",
+    "chaos",
+    "network",
+    "model",
+    "mutation",
+    "sim",
+    "raft",
+    "fuzz",
+    "embedded",
+    "robustness",
+    "soak",
+    "storage-soak",
+    "ageing",
+    "calls",
+    "frameworks",
+    "outbox",
+    "wagtail",
+    "pythons",
+    "arm64",
+    "guides",
+    "kubernetes",
+    "stateful-set",
+    "compose",
+)
+"""``make campaign`` runs these through the target ``test-NAME``, which takes variables such as ``SEED``."""

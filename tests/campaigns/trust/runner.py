@@ -1,44 +1,54 @@
-"""Runs campaigns in their lanes, each with a log and a timeout."""
+"""Runs steps in their lanes, each with a log and a timeout."""
 
 from __future__ import annotations
 
 import asyncio
-import shlex
+import os
+import platform
 import shutil
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 
-from tests.campaigns.summary import find_summary
-from tests.campaigns.trust.catalog import Campaign, Lane
+from kvserver import __version__
+from tests.campaigns.trust.fingerprint import fingerprint, git
+from tests.campaigns.trust.results import Attempt
+from tests.campaigns.trust.step import Lane, Step
+from tests.campaigns.trust.verdict import judge
 
-ROOT = Path(__file__).resolve().parents[3]
+LOGS = "build/trust"
 
-
-@dataclass(frozen=True)
-class Result:
-    """A campaign's summary if it passed, and otherwise the reason."""
-
-    passed: bool
-    text: str
-    seconds: int
+_SELECTING_VARIABLES = ("MAKE", "MFLAGS", "ONLY", "PYTEST_", "TESTS_", "RECIPES_THROUGH_GRPC_PROXY")
+"""Variables with these prefixes could make a step test less. For example, make exports the ``ONLY`` of its command."""
 
 
-async def _execute(campaign: Campaign, log: Path) -> int:
-    _python, *arguments = shlex.split(campaign.command)
+def _environment() -> dict[str, str]:
+    kept = {name: value for name, value in os.environ.items() if not name.startswith(_SELECTING_VARIABLES)}
+    # Colours would hide pytest's skips from the verdict.
+    return kept | {"PYTHONUNBUFFERED": "1", "PY_COLORS": "0"}
+
+
+async def _execute(root: Path, step: Step, log: Path) -> int:
     supervisor = [sys.executable, "-m", "tests.campaigns.trust.supervisor"]
-    priority = ["nice", "-n", "19"] if campaign.lane is Lane.SIMULATED else []
-    command = [*supervisor, *priority, sys.executable, "-u", *arguments]
+    priority = ["nice", "-n", "19"] if step.lane is Lane.SIMULATED else []
     with log.open("ab") as output:
         # Its own process group keeps Ctrl-C from interrupting the supervisor's cleanup.
         process = await asyncio.create_subprocess_exec(
-            *command, cwd=ROOT, stdin=asyncio.subprocess.PIPE, stdout=output, stderr=output, process_group=0
+            *supervisor,
+            *priority,
+            *step.arguments,
+            cwd=root,
+            env=_environment(),
+            stdin=asyncio.subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            process_group=0,
         )
     assert process.stdin is not None
     try:
-        return await asyncio.wait_for(process.wait(), campaign.timeout_seconds)
+        return await asyncio.wait_for(process.wait(), step.timeout_seconds)
     finally:
         process.stdin.close()
         await process.wait()
@@ -52,29 +62,43 @@ def _new_log(directory: Path) -> Path:
     return directory / "output.log"
 
 
-async def run_campaign(campaign: Campaign, logs: Path) -> Result:
-    """Run one campaign. It passes if it prints a summary and exits with 0."""
-    log = _new_log(logs / campaign.name)
+async def _run_step(root: Path, step: Step) -> Attempt:
+    log = _new_log(root / LOGS / step.name)
+    # The code is identified first, so that an edit during the step makes its result stale.
+    tested = fingerprint(root, step.inputs)
+    commit = git(root, "rev-parse", "--short=8", "HEAD")
     began = time.monotonic()
     try:
-        status = await _execute(campaign, log)
+        status = await _execute(root, step, log)
     except TimeoutError:
-        return Result(False, "timed out", round(campaign.timeout_seconds))
-    seconds = round(time.monotonic() - began)
-    if status != 0:
-        return Result(False, f"failed with exit status {status}", seconds)
-    summary = find_summary(log.read_text(errors="replace"))
-    return Result(bool(summary), summary or "skipped: it reported no result", seconds)
+        passed, text = False, "timed out"
+    else:
+        passed, text = judge(step, status, log.read_text(errors="replace"))
+    if not passed:
+        # The next attempt empties the step's directory, but the cause of this failure is still of interest then.
+        shutil.copy(log, root / LOGS / f"{step.name}.failed.log")
+    return Attempt(
+        command=step.command,
+        fingerprint=tested,
+        version=__version__,
+        commit=commit,
+        date=time.strftime("%Y-%m-%d", time.gmtime()),
+        machine=f"{os.cpu_count()} {platform.system()} cores with Python {platform.python_version()}",
+        passed=passed,
+        text=text,
+        seconds=round(time.monotonic() - began),
+    )
 
 
-async def run_lanes(campaigns: list[Campaign], logs: Path, report: Callable[[Campaign, Result], None]) -> None:
-    """Run the campaigns, and report each result as it arrives."""
+async def run_steps(root: Path, steps: list[Step], report: Callable[[Step, Attempt], None]) -> None:
+    """Run the steps, also after one has failed, and report each attempt when it ends."""
 
-    async def run_lane(lane: Lane) -> None:
-        for campaign in campaigns:
-            if campaign.lane is lane:
-                report(campaign, await run_campaign(campaign, logs))
+    async def run_lane(its_steps: list[Step]) -> None:
+        for step in its_steps:
+            report(step, await _run_step(root, step))
 
-    async with asyncio.TaskGroup() as group:
-        for lane in Lane:
-            group.create_task(run_lane(lane))
+    for _, neighbours in groupby(steps, lambda step: step.lane is Lane.ALONE):
+        phase = list(neighbours)
+        async with asyncio.TaskGroup() as group:
+            for lane in Lane:
+                group.create_task(run_lane([step for step in phase if step.lane is lane]))

@@ -1,7 +1,8 @@
-"""The table shows only what the campaigns reported, and attributes it to the right version."""
+"""A release counts as checked only if every step has passed on its code, and the tables show what was reported."""
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
 import sys
@@ -10,70 +11,165 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.trust.__main__ import PAGE, RESULTS, update
-from tests.campaigns.trust.catalog import CAMPAIGNS, Campaign, Lane
-from tests.campaigns.trust.runner import ROOT, Result
-from tests.campaigns.trust.table import Run, load, render, save
+from kvserver import __version__
+from tests.campaigns.__main__ import choices
+from tests.campaigns.trust.__main__ import check_release, run
+from tests.campaigns.trust.catalog import STEPS
+from tests.campaigns.trust.fingerprint import RESULTS_FILE, git
+from tests.campaigns.trust.pages import TABLES, Table, render
+from tests.campaigns.trust.results import Attempt, Results
+from tests.campaigns.trust.runner import LOGS
+from tests.campaigns.trust.step import EVERYTHING, ROOT, Lane, Step
 from tests.support.platforms import needs_linux
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_linux("the campaigns")]
 
-
-def campaign(name: str, code: str) -> Campaign:
-    return Campaign(name, name, shlex.join(["python", "-c", code]), Lane.BUSY)
+PASS = "print('Summary: fine')"
 
 
-def rerun(directory: Path, before: list[Campaign], now: list[Campaign], *only: str) -> tuple[list[str], str]:
-    """Run after an earlier release passed. Return the campaigns that have not passed, and the page."""
-    page, results = directory / "page.md", directory / "results.json"
-    page.write_text("before\n<!-- campaign results -->\nold figure\n<!-- end -->\nafter\n")
-    old = {each.command: Result(True, "old figure", 1) for each in before}
-    save(results, [Run("1.0", "aaa", "2020-01-01", "a laptop", 61, old)])
-    run = Run("2.0", "bbb", "2021-01-01", "a server")
-    return update(now, list(only), run, page=page, results=results, logs=directory), page.read_text()
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    """A repository with a product, a page and no results."""
+    root = tmp_path / "checkout"
+    files = {
+        RESULTS_FILE: "{}",
+        "pyproject.toml": "",
+        ".gitignore": "build/",
+        "page.md": "before\n<!-- check results -->\nold figure\n<!-- end -->\nafter\n",
+    }
+    (root / RESULTS_FILE).parent.mkdir(parents=True)
+    for name, text in files.items():
+        (root / name).write_text(text)
+    git(root, "init", "--quiet")
+    commit(root)
+    return root
 
 
-def test_a_partial_run_attributes_each_result_to_its_version(tmp_path: Path) -> None:
-    campaigns = [campaign("kept", "exit(1)"), campaign("new", "print('Summary:', 6 * 7, 'a|b'); print('noise')")]
-    remaining, page = rerun(tmp_path, campaigns, campaigns, "new")
-    assert remaining == []
-    assert "Version 1.0 was tested on 2020-01-01, on a laptop." in page
-    assert "Version 2.0 was tested on 2021-01-01" in page
-    assert "| old figure (on 1.0) |\n| new |" in page
-    assert page.endswith("| 42 a\\|b (on 2.0) |\n\n<!-- end -->\nafter\n")
-    assert (tmp_path / "new/output.log").read_text() == "Summary: 42 a|b\nnoise\n"
+def commit(root: Path) -> None:
+    git(root, "add", ".")
+    git(root, "-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "--no-gpg-sign", "-m", "test")
 
 
-def test_runs_of_one_version_are_described_together() -> None:
-    campaigns = [campaign("first", "1"), campaign("second", "2")]
-    runs = [
-        Run("1.0", commit, "2020-01-01", "a laptop", 90, {each.command: Result(True, "fine", 90)})
-        for commit, each in zip(["aaa", "bbb"], campaigns, strict=True)
-    ]
-    table = render(campaigns, runs)
-    assert "Version 1.0 was tested on 2020-01-01, on a laptop." in table
-    assert table.count("| fine |") == 2
+def step(name: str, code: str = PASS, **options) -> Step:
+    return Step(name, name, shlex.join(["python", "-c", code]), **options)
+
+
+def table(*steps: Step) -> Table:
+    return Table("page.md", "| guarantee | campaign | result |", list(steps))
+
+
+def check(root: Path, *steps: Step) -> int:
+    return check_release(root, list(steps), list(steps), [table(*steps)])
+
+
+def attempt_counts(root: Path, *steps: Step) -> list[int]:
+    return [len(Results(root).attempts(each)) for each in steps]
+
+
+def add_old_pass(root: Path, step: Step) -> None:
+    Results(root).add(step, Attempt(step.command, "", "0.1", "aaa", "2020-01-01", "a laptop", True, "old figure", 1))
+
+
+def test_check_continues_after_a_failure_and_then_repeats_only_that_step(root: Path) -> None:
+    steps = step("broken", f"open('build/repaired'); {PASS}"), step("sound")
+    assert check(root, *steps) == 1
+    assert attempt_counts(root, *steps) == [1, 1]
+    (root / "build/repaired").touch()
+    assert check(root, *steps) == 0
+    assert attempt_counts(root, *steps) == [2, 1]
+    assert "| fine (after 1 failed attempt) |\n| sound | `sound` | fine |" in (root / "page.md").read_text()
+    assert "FileNotFoundError" in (root / LOGS / "broken.failed.log").read_text()
+
+
+def test_a_pass_counts_in_another_clone_until_its_inputs_change(root: Path, tmp_path: Path) -> None:
+    steps = step("quick", inputs=EVERYTHING), step("long")
+    assert check(root, *steps) == 0
+    commit(root)
+    git(tmp_path, "clone", "--quiet", str(root), "clone")
+    clone = tmp_path / "clone"
+    for edited, counts in [("build/ignored", [1, 1]), ("README.md", [2, 1]), ("pyproject.toml", [3, 2])]:
+        (clone / edited).parent.mkdir(exist_ok=True)
+        (clone / edited).write_text("edited")
+        assert check(clone, *steps) == 0
+        assert attempt_counts(clone, *steps) == counts
+
+
+def test_an_edit_of_the_product_during_a_step_makes_it_stale(root: Path) -> None:
+    assert check(root, step("edit", f"open('pyproject.toml', 'w').write('edited'); {PASS}")) == 1
+
+
+def test_a_check_of_some_steps_does_not_pass_the_release(root: Path) -> None:
+    steps = [step("chosen"), step("other")]
+    assert check_release(root, steps, steps[:1], []) == 1
+    assert attempt_counts(root, *steps) == [1, 0]
+
+
+def test_all_missing_programs_are_named_before_any_step_runs(root: Path) -> None:
+    steps = step("first"), step("second", needs=("git", "absent-a")), step("third", needs=("absent-a", "absent-b"))
+    with pytest.raises(SystemExit, match=r"missing:\n.*absent-a, for second, third\n.*absent-b, for third\n"):
+        check(root, *steps)
+    assert attempt_counts(root, *steps) == [0, 0, 0]
+
+
+def test_only_an_expected_skip_is_a_pass(root: Path) -> None:
+    (root / "test_it.py").write_text("import pytest\ndef test_a(): pass\ndef test_b(): pytest.skip('no Go: here')")
+    suite = Step("suite", "", "python -m pytest -q -ra --disable-plugin-autoload test_it.py")
+    assert check(root, suite) == 1
+    assert Results(root).describe(suite) == "skipped tests unexpectedly: no Go: here"
+    assert check(root, replace(suite, expected_skips=("no Go",))) == 0
+
+
+def test_variables_that_select_tests_do_not_reach_a_step(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = {"ONLY", "MAKEFLAGS", "PYTEST_ADDOPTS", "TESTS_ETCD"}
+    for name in names:
+        monkeypatch.setenv(name, "less")
+    assert check(root, step("clean", f"import os; assert {names}.isdisjoint(os.environ); {PASS}")) == 0
+
+
+def test_lanes_run_in_parallel_and_only_after_the_steps_that_run_alone(root: Path) -> None:
+    # Opening a named pipe blocks until its other end is opened.
+    after_alone = f"assert 'alone' in open({RESULTS_FILE!r}).read()"
+    steps = (
+        step("alone", f"import os; os.mkfifo('build/pipe'); {PASS}"),
+        step("reader", f"{after_alone}; open('build/pipe'); {PASS}", lane=Lane.BUSY, timeout_seconds=60),
+        step("writer", f"{after_alone}; open('build/pipe', 'w'); {PASS}", lane=Lane.WAITING, timeout_seconds=60),
+    )
+    assert check(root, *steps) == 0
+
+
+def test_a_table_names_its_version_once_and_marks_the_exceptions(root: Path) -> None:
+    steps = step("kept"), step("also kept"), step("new", "print('Summary:', 6 * 7, 'a|b'); print('noise')")
+    for each in steps:
+        add_old_pass(root, each)
+    run(root, [steps[2]], [table(*steps)])
+    page = (root / "page.md").read_text()
+    assert "Version 0.1 was tested on 2020-01-01, on a laptop." in page
+    assert page.count("| old figure |") == 2
+    assert page.endswith(f"| 42 a\\|b (on {__version__}) |\n\n<!-- end -->\nafter\n")
+    assert (root / LOGS / "new/output.log").read_text() == "Summary: 42 a|b\nnoise\n"
 
 
 @pytest.mark.parametrize(
     ("broken", "shown"),
     [
-        (campaign("broken", "print('Summary: fine'); exit(3)"), "failed with exit status 3"),
-        (campaign("broken", "pass"), "skipped: it reported no result"),
-        (replace(campaign("broken", "import signal; signal.pause()"), timeout_seconds=0.1), "timed out"),
+        (step("broken", f"{PASS}; exit(3)"), "failed with exit status 3"),
+        (step("broken", "pass"), "skipped: it reported no result"),
+        (step("broken", "import signal; signal.pause()", timeout_seconds=0.1), "timed out"),
     ],
 )
-def test_a_failure_replaces_the_older_figure(tmp_path: Path, broken: Campaign, shown: str) -> None:
-    remaining, page = rerun(tmp_path, [broken], [broken], "broken")
-    assert remaining == ["broken"]
+def test_a_failure_replaces_the_older_figure(root: Path, broken: Step, shown: str) -> None:
+    add_old_pass(root, broken)
+    assert check(root, broken) == 1
+    page = (root / "page.md").read_text()
     assert f"| **{shown}** |" in page
     assert "old figure" not in page
 
 
-def test_a_changed_command_inherits_no_result(tmp_path: Path) -> None:
-    remaining, page = rerun(tmp_path, [campaign("resized", "10")], [campaign("resized", "1000")])
-    assert remaining == ["resized"]
-    assert "| **not run** |" in page
+def test_a_changed_command_inherits_no_result(root: Path) -> None:
+    assert check(root, step("resized", f"{PASS}; 10")) == 0
+    resized = step("resized", f"{PASS}; 1000")
+    assert Results(root).remaining([resized]) == [resized]
+    assert "| **not run** |" in render(table(resized), Results(root))
 
 
 @pytest.mark.parametrize("ending", ["signal.pause()", "os.kill(os.getpid(), signal.SIGKILL)"])
@@ -88,5 +184,15 @@ def test_a_killed_campaign_leaves_no_daemon(ending: str) -> None:
     assert not Path(f"/proc/{daemon}").exists()
 
 
-def test_the_page_shows_the_stored_results() -> None:
-    assert render(CAMPAIGNS, load(RESULTS, CAMPAIGNS)) in PAGE.read_text()
+@pytest.mark.parametrize("shown", TABLES, ids=lambda shown: shown.page)
+def test_the_pages_show_the_stored_results(shown: Table) -> None:
+    assert render(shown, Results(ROOT)) in (ROOT / shown.page).read_text(), "make pages"
+
+
+def test_make_campaign_knows_every_name_on_the_trust_page() -> None:
+    names = set(re.findall(r"\| `([\w-]+)` \|", (ROOT / "docs/trust.md").read_text()))
+    assert {"healing", "soak", "kubernetes"} <= names <= set(choices())
+
+
+def test_each_step_has_its_own_name() -> None:
+    assert len({each.name for each in STEPS}) == len(STEPS)

@@ -1,0 +1,35 @@
+"""Identifies the code that a step has tested by its contents, so that a result also counts in another clone."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import subprocess
+from pathlib import Path
+
+RESULTS_FILE = "tests/campaigns/trust/results.json"
+
+_MEASURED = re.compile(rb"^<!-- (bench [a-z-]+|\w+ results) -->$.*?^<!-- end -->$", re.DOTALL | re.MULTILINE)
+
+
+def git(root: Path, *arguments: str) -> str:
+    """Return the output of a git command."""
+    return subprocess.check_output(["git", *arguments], cwd=root, text=True).strip()
+
+
+def fingerprint(root: Path, inputs: tuple[str, ...]) -> str:
+    """Return a hash of the files below these paths, whether or not they are committed.
+
+    The results and tables that steps write do not count. Otherwise each step would make the earlier ones stale.
+    """
+    listing = git(root, "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *inputs)
+    digest = hashlib.sha256()
+    for name in sorted(listing.split("\0")):
+        path = root / name
+        if name == RESULTS_FILE or not path.is_file():
+            continue
+        content = path.read_bytes()
+        if path.suffix == ".md":
+            content = _MEASURED.sub(b"", content)
+        digest.update(f"{name}\0{len(content)}\0".encode() + content)
+    return digest.hexdigest()[:16]
