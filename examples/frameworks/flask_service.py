@@ -4,7 +4,7 @@ import os
 
 from flask import Flask
 
-from recipes.sync import AcquireTimeoutError, HeldLock, Put, Service
+from recipes.sync import AcquireTimeoutError, AcquireUnavailableError, HeldLock, Put, Service
 
 PORT = int(os.environ.get("PORT", 8000))
 
@@ -26,7 +26,7 @@ def buy(held: HeldLock, article: str) -> tuple[str, int]:
 
 @app.errorhandler(AcquireTimeoutError)
 def busy(error: AcquireTimeoutError) -> tuple[str, int]:
-    return "try again", 503
+    return "try again", 503 if isinstance(error, AcquireUnavailableError) else 409
 
 
 if __name__ == "__main__":
