@@ -33,7 +33,7 @@ class Columns:
             # A zero is not encoded, so a column lacks it. Only a complete or an empty column gives the positions.
             if not column:
                 return [0] * len(self._records)
-        return list(map(attrgetter(field), decode_all(self._records)))
+        return list(map(attrgetter(field), decode_all(self._records, needs_values=False)))
 
     def of(self, field: str) -> Sequence[int | bytes]:
         """Return ``value`` or a numeric field of ``KeyValue`` for each record."""

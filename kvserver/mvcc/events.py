@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Generator, Iterable
 
 from kvserver.limits import WATCH_RESPONSE_BYTES_MAX as RESPONSE_BYTES_MAX
-from kvserver.mvcc.records import decode, event, event_with_previous, is_tombstone, key_of
+from kvserver.mvcc.records import decode_metadata, event, event_with_previous, is_tombstone, key_of
 from kvserver.mvcc.requests import joined
 from kvserver.mvcc.store import Store
 
@@ -186,7 +186,7 @@ class EventEncoder:
         return EventBatch(revisions, events, size)
 
     def _with_previous(self, revision: int, record: bytes) -> bytes:
-        if not is_tombstone(record) and decode(record).version == 1:
+        if not is_tombstone(record) and decode_metadata(record).version == 1:
             return event(record)
         oldest = self._store.compact_revision
         if self.pinned_revision is not None:

@@ -14,7 +14,7 @@ from collections.abc import Generator, Iterator, Sequence
 
 from kvserver import errors
 from kvserver.mvcc.ordered_keys import OrderedKeys, sorted_slices
-from kvserver.mvcc.records import decode, is_tombstone, key_of
+from kvserver.mvcc.records import decode_metadata, is_tombstone, key_of
 from kvserver.mvcc.versions import Versions
 
 LOG_RECORDS_PER_KEY = 2
@@ -78,7 +78,7 @@ class Changes:
             is_in_range = key >= start and (end is None or key < end)
             if not is_in_range:
                 continue
-            growth = -1 if is_tombstone(record) else int(decode(record).version == 1)
+            growth = -1 if is_tombstone(record) else int(decode_metadata(record).version == 1)
             self.growth += growth
             if key not in keys:
                 keys.add(key)

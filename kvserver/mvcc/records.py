@@ -11,6 +11,7 @@ This module must not know where records are stored.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
@@ -37,6 +38,12 @@ TOMBSTONE = 0x13
 
 KEY_OFFSET_MAX = 12
 """In a record, the key follows two tags and two lengths of at most five bytes each."""
+
+LARGE_RECORD_BYTES = 4096
+"""From about this size, skipping a record's value in Python is faster than letting protobuf copy it."""
+
+# The tags of create_revision, mod_revision and version, each with its varint, up to the tag of the value.
+_NUMBERS_BEFORE_VALUE = re.compile(rb"(?:[\x10\x18\x20][\x80-\xff]*[\x00-\x7f]){0,3}(?=\x2a)")
 
 
 def is_tombstone(record: bytes) -> bool:
@@ -77,15 +84,35 @@ def decode(record: bytes) -> KeyValue:
     return parse_key_value(record[2:] if record[1] < 0x80 else record[3:] if record[2] < 0x80 else body_of(record))
 
 
+def decode_metadata(record: bytes) -> KeyValue:
+    """Decode a record for its key, revisions, version and lease. A large value is left out, to avoid copying it."""
+    start = 2 if record[1] < 0x80 else 3 if record[2] < 0x80 else body_offset(record)
+    if len(record) >= LARGE_RECORD_BYTES and (numbers := _NUMBERS_BEFORE_VALUE.match(record, _skip(record, start))):
+        value_start = numbers.end()
+        return parse_key_value(record[start:value_start] + record[_skip(record, value_start) :])
+    return parse_key_value(record[start:])
+
+
+def _skip(record: bytes, offset: int) -> int:
+    """Return the end of the length-delimited field that starts at ``offset``."""
+    length = shift = 0
+    while True:
+        offset += 1
+        length |= (record[offset] & 0x7F) << shift
+        if record[offset] < 0x80:
+            return offset + 1 + length
+        shift += 7
+
+
 def is_batch(records: Sequence[bytes]) -> bool:
     """Return whether records are many and small enough to be joined and parsed in one call."""
     return len(records) >= 4 and sum(map(len, records)) <= RESPONSE_PART_BYTES
 
 
-def decode_all(records: Sequence[bytes]) -> Sequence[KeyValue]:
+def decode_all(records: Sequence[bytes], *, needs_values: bool = True) -> Sequence[KeyValue]:
     """Decode records that are not tombstones. Many small records are decoded in one call, which is 3x faster."""
     if not is_batch(records):
-        return [decode(record) for record in records]
+        return list(map(decode if needs_values else decode_metadata, records))
     return _parse_records(b"".join(records)).kvs[:]
 
 
@@ -96,12 +123,12 @@ def key_of(record: bytes) -> bytes:
     if length < 0x80:
         offset += 2
         return record[offset : offset + length]
-    return parse_key_value(record[offset:]).key
+    return decode_metadata(record).key
 
 
 def mod_revision(record: bytes) -> int:
     """Return a record's mod_revision."""
-    return parse_key_value(body_of(record)).mod_revision
+    return decode_metadata(record).mod_revision
 
 
 def tombstone(key: bytes, revision: bytes) -> bytes:
@@ -175,7 +202,7 @@ def without_values(records: Sequence[bytes]) -> list[bytes]:
         keys.DiscardUnknownFields()
         return list(map(frame_record, BodiesView.FromString(keys.SerializeToString()).kvs[:]))
     found = []
-    for message in decode_all(records):
+    for message in decode_all(records, needs_values=False):
         message.value = b""
         found.append(frame_record(serialize_key_value(message)))
     return found

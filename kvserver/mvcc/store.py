@@ -31,8 +31,8 @@ from kvserver.mvcc.records import (
     PREFIXES,
     body_offset,
     bump_record,
-    decode,
     decode_all,
+    decode_metadata,
     first_version,
     parse_key_value,
     serialize_key_value,
@@ -391,7 +391,7 @@ class Store(Versions):
         self._order.remove(key)
         self._deleted.add(key)
         revision = self.revision + 1
-        self._retire(key, decode(record), revision)
+        self._retire(key, decode_metadata(record), revision)
         change = tombstone(key, varint(revision))
         self.size_bytes += len(change)
         self.history_bytes += len(change) + len(record)
@@ -418,7 +418,7 @@ class Store(Versions):
         """Delete live keys already removed from ``_order``, in the open txn or a new one. Return their records."""
         revision = self.revision + 1
         records = list(map(self._live.pop, keys))
-        for key, message in zip(keys, decode_all(records), strict=True):
+        for key, message in zip(keys, decode_all(records, needs_values=False), strict=True):
             self._retire(key, message, revision)
         changes = tombstones(keys, varint(revision))
         size = sum(map(len, changes))
