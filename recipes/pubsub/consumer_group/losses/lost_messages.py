@@ -13,13 +13,13 @@ A count that the store rejects is logged, and never fails a trim or a consumer.
 from __future__ import annotations
 
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from itertools import islice
 
-from kvserver.errors import Code
+from kvserver.errors import Code, TooManyOperationsError
 from recipes._base.loggers import get_logger
 from recipes._core.handlers.redelivery import is_store_full
 from recipes.client.client import Client
@@ -69,7 +69,8 @@ async def commit_and_charge(
     try:
         losses = await losses_at(0)
         room = max(0, TXN_OPERATIONS_MAX - 1 - len(txn.then))  # a nested txn needs one to be left
-        charges = {group: await _charge(client, keys.lost(group), losses[group]) for group in islice(losses, room)}
+        counts = await _read_per_group(client, list(islice(losses, room)), keys.lost)
+        charges = {group: _charge(keys.lost(group), count, losses[group]) for group, count in counts.items()}
     except ClientError as error:
         if is_transient(error):
             raise
@@ -94,9 +95,8 @@ async def commit_and_charge(
     return result, owed
 
 
-async def _charge(client: Client, key: str, messages: int) -> Txn:
-    """Return an operation that adds to a count, unless the count has changed by then."""
-    item = await client.get(key)
+def _charge(key: str, item: KeyValue | None, messages: int) -> Txn:
+    """Return an operation that adds to a count, unless the count has changed since it was read as ``item``."""
     count, seen = (0, 0) if item is None else (lost_count(item.value), item.mod_revision)
     return Txn([ModRevision(key) == seen], [Put(key, str(count + messages))])
 
@@ -148,18 +148,47 @@ async def group_progress(
 ) -> dict[str, list[ShardProgress]]:
     """Return the progress of each group, or only of ``group``, in each of its shards, as of a revision or now."""
     found = await client.range(keys.group(group) if group else keys.groups, prefix=True, revision=revision)
+    read_at = revision or found.revision
+    items: defaultdict[str, list[KeyValue]] = defaultdict(list)
+    begins = {}
+    for item in found:
+        name, _, rest = item.key.removeprefix(keys.groups).partition("/")
+        items[name].append(item)
+        if rest == BEGIN:
+            begins[name] = item
+    # Read the current shard counts first, because a full store may have compacted that revision already.
+    counts = await _read_per_group(client, list(begins), keys.shard_count)
     groups = {}
-    for begin in found:
-        name, _, rest = begin.key.removeprefix(keys.groups).partition("/")
-        if rest != BEGIN:
-            continue
-        read_at = revision or found.revision
-        count = await client.get(keys.shard_count(name))  # a full store may have compacted that revision already
+    for name, begin in begins.items():
+        count = counts[name]
         if count is not None and count.mod_revision > read_at:
             count = await client.get(keys.shard_count(name), revision=read_at)
         with suppress(ValueError):  # another program's key; ``kvctl topics`` names it
-            groups[name] = progress_by_shard(begin, found, count) or [ShardProgress(start_offset(begin))]
+            groups[name] = progress_by_shard(begin, items[name], count) or [ShardProgress(start_offset(begin))]
     return groups
+
+
+async def _read_per_group(
+    client: Client, groups: Sequence[str], key_of: Callable[[str], str]
+) -> dict[str, KeyValue | None]:
+    """Read one key of each group, in as few requests as possible."""
+    items: list[KeyValue | None] = []
+    for start in range(0, len(groups), TXN_OPERATIONS_MAX):
+        items += await _read_together(client, list(map(key_of, groups[start : start + TXN_OPERATIONS_MAX])))
+    return dict(zip(groups, items, strict=True))
+
+
+async def _read_together(client: Client, keys: Sequence[str]) -> list[KeyValue | None]:
+    """Read keys in one txn. Read them in turn if the server has a lower ``--max-txn-ops``, or is a full etcd."""
+    if len(keys) > 1:
+        try:
+            found = await client.txn(then=[Get(key) for key in keys])
+        except ClientError as error:
+            if error.message != TooManyOperationsError.message and not is_store_full(error):
+                raise
+        else:
+            return [found.range(index).first for index in range(len(keys))]
+    return [await client.get(key) for key in keys]
 
 
 async def _add(client: Client, key: str, messages: int, deleted_at: int) -> None:

@@ -20,8 +20,12 @@ from recipes import Cache, Client, ConfigStore, Cron, Fire, HotConfig, Limit, Qu
 from recipes._core.leases.session_source import ExclusiveSessionSource
 from recipes._tools.ctl.cli import main as kvctl
 from recipes._tools.inventory import permissions
+from recipes._tools.inventory.service_grants import grants_for
+from recipes._tools.inventory.topics import lost_by_group
 from recipes.client.auth import Permission
 from recipes.errors import ClientError
+from recipes.pubsub.keys import TopicKeys
+from recipes.service.recipe_use import RecipeUse
 from recipes.service.supervisor import LoopSupervisor
 from recipes.service.worker_record import WorkerRecord
 from tests.support.processes import NodeProcess
@@ -328,6 +332,21 @@ async def test_config_reader_granted_both_a_prefix_and_a_name_can_store_its_sche
         await eventually(lambda: kv.get("both/app@schema"))
         with pytest.raises(ClientError, match="permission denied"):
             await config.publish(Settings(size=9))
+
+
+@pytest.mark.asyncio
+async def test_publishers_role_suffices_to_trim_a_topic_and_count_the_losses_of_its_groups(
+    guarded: NodeProcess,
+) -> None:
+    async with Client(guarded.endpoint, user="root", password="root") as root:
+        topic = Topic(root, "trimmed")
+        async with topic.consume("audit"), topic.consume("billing"):
+            pass
+        await topic.publish("x")
+    grants = grants_for([RecipeUse("publish", "trimmed")], b"")
+    async with as_user(guarded, [grant.permission for grant in grants]) as kv:
+        assert await Topic(kv, "trimmed").trim(keep=0) == 1
+        assert await lost_by_group(kv, TopicKeys("trimmed"), ["audit", "billing"]) == {"audit": 1, "billing": 1}
 
 
 async def is_allowed(request: Awaitable[object]) -> bool:
