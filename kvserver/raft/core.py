@@ -87,14 +87,17 @@ class Raft:
         self.leader_commit_index = 0
         """The highest commit index that a heartbeat has announced. This member may not have that entry."""
         self.is_unheard = False
-        """Whether the last heartbeat said that the leader has had no response for an election timeout."""
+        """Whether the last heartbeat said that the leader has not heard from this member for an election timeout."""
 
         self._logger = config.logger
         self._progress: dict[int, FollowerProgress] = {}
         self._peers: list[int] = []
         self._votes: dict[int, bool] = {}
         self._witnessed: dict[int, Acknowledged] = {}
-        """Deliberately not persisted, so that a cluster whose disks are all restored together can start."""
+        """The terms, votes and entries that this member has seen each peer acknowledge, to detect rolled-back disks.
+
+        This is deliberately not persisted, so that a cluster whose disks are all restored together can start.
+        """
         self._committed_elsewhere = (0, 0)
         """Term and index of an entry that another member reported as committed."""
         self._reads = ReadRounds()
@@ -114,7 +117,10 @@ class Raft:
         self._bytes_allowed = 0
         """Leader only: the value of ``log.bytes_total`` above which proposals are rejected."""
         self._bytes_ceiling = -1
-        """``_bytes_allowed`` while proposals are accepted, otherwise -1, so the hot path needs only one check."""
+        """Equals ``_bytes_allowed`` while this member accepts proposals, and -1 otherwise.
+
+        One comparison in :meth:`propose` thus checks both the size limit and the right to propose.
+        """
 
         self._messages: list[Message] = []
         self._after_persist: list[Message] = []
@@ -186,20 +192,24 @@ class Raft:
         return known.merged(Acknowledged(self.term, False, min(progress.match, log.commit)))
 
     def check_acknowledged(self, witness: int, known: Acknowledged) -> None:
-        """Check this member's state against the result of another member's :meth:`acknowledged_by`.
+        """Check that this member still has the state that a peer, the witness, has seen it acknowledge.
 
-        From then on, this member votes only for candidates that have the witness's committed entries. With intact disks
-        no other candidate can win anyway, but an undetected rolled-back member could help one win.
+        ``known`` is the result of the witness's :meth:`acknowledged_by`. From now on, this member votes only for
+        candidates that have the witness's committed entries. With intact disks no other candidate can win anyway, but
+        an undetected rolled-back member could help such a candidate win.
 
         Raises:
             RolledBackError: This member has lost an entry, a term or a vote.
         """
         self._committed_elsewhere = max(self._committed_elsewhere, known.committed)
+        # A quorum may have relied on this member's copy of the entry. Without that copy, this member could help to
+        # elect a leader that lacks a committed entry.
         if self.log.last < known.log_index:
             raise RolledBackError(
                 f"this member acknowledged entry {known.log_index} to member {witness:x}, but its log ends at "
                 f"{self.log.last}"
             )
+        # A member that has forgotten its term or its vote could vote twice in one term, and so elect two leaders.
         if (self.term, self.vote != 0) < (known.term, known.has_voted):
             raise RolledBackError(f"this member lost its state of term {known.term}, seen by member {witness:x}")
 
@@ -262,6 +272,7 @@ class Raft:
             NotLeaderError, ProposalDroppedError: As for :meth:`propose`.
         """
         self._check_accepting()
+        # Configurations that are two changes apart can have disjoint majorities, which could each elect a leader.
         if self._pending_conf_index > self.log.applied:
             raise ConfChangePendingError(f"the membership change at {self._pending_conf_index} is not applied yet")
         apply_change(self.conf_state, change)
@@ -272,7 +283,8 @@ class Raft:
     def _propose_slow_path(self, datas: Sequence[bytes]) -> int:
         """Slow path: accept or reject a proposal that failed the hot path's check.
 
-        The allowance freed by commits is recomputed here, so that happens only once in many proposals.
+        Commits make room for more proposals. The limit is raised here instead of at each commit, so that only one in
+        many proposals pays for the computation.
         """
         self._check_accepting()
         log = self.log
@@ -309,6 +321,7 @@ class Raft:
             return
         term = message.term
         if term == 0:
+            # A read index request is the only message without a term, because the leader of any term may serve it.
             if message.type is not MessageType.READ_INDEX:
                 self._logger.warning("%x ignored a %s without a term", self.id, message.type.name)
                 return
@@ -316,12 +329,13 @@ class Raft:
             if not self._take_higher_term(message):
                 return
         elif term < self.term:
+            # A message from an earlier term must not reach its handler, or a deposed leader could overwrite entries.
             self._respond_to_lower_term(message)
             return
         self._handlers[message.type](message)
 
     def _take_higher_term(self, message: Message) -> bool:
-        """Adopt a message's higher term, unless its type does not establish a term.
+        """Adopt a message's higher term, unless the term is only proposed in a pre-vote or would disrupt a leader.
 
         Returns:
             Whether the message still needs to be handled.
@@ -334,14 +348,18 @@ class Raft:
                 and self.leader_id
                 and self._election_elapsed < self.config.election_ticks
             ):
-                # Heard from a leader within the shortest election timeout: do not disturb it (thesis 4.2.3).
+                # This member has heard from a leader within the shortest election timeout. Ignoring the request keeps a
+                # removed or partitioned member from deposing that leader (thesis 4.2.3).
                 self._logger.debug("%x ignored a %s of %x: it has a leader", self.id, kind.name, message.from_id)
                 return False
             if kind is MessageType.PRE_VOTE:
-                return True  # respond without adopting the term, which no member has reached yet
+                # A pre-vote only proposes its term, so this member responds without adopting that term.
+                return True
             self._become_follower(message.term, 0)
         elif kind is MessageType.PRE_VOTE_RESPONSE and not message.reject:
-            return True  # granted for the proposed term, which is adopted once the pre-vote is won
+            # A granted pre-vote carries the term that this member proposed. The member enters that term only after a
+            # quorum has granted the pre-vote.
+            return True
         elif kind in (MessageType.APPEND, MessageType.HEARTBEAT, MessageType.SNAPSHOT):
             self._become_follower(message.term, message.from_id)
         else:
@@ -394,6 +412,7 @@ class Raft:
         """Reset the per-role state, and the per-term state if the term changes."""
         for member in self._peers:
             self._witnessed[member] = self.acknowledged_by(member)
+        # The vote is cleared only in a new term. Otherwise this member could vote twice in the same term.
         if term != self.term:
             check(term > self.term, "the term must not decrease")
             self.term = term
@@ -433,7 +452,7 @@ class Raft:
 
     def _become_pre_candidate(self) -> None:
         check(self.role is not Role.LEADER, "a leader cannot ask for pre-votes")
-        # Neither the term nor the vote changes: an election that cannot be won leaves no trace (thesis 9.6).
+        # Neither the term nor the vote changes, so a member that cannot win disrupts no leader (thesis 9.6).
         self.role = Role.PRE_CANDIDATE
         self._votes = {}
         self.leader_id = 0
@@ -482,7 +501,8 @@ class Raft:
                 self._election_elapsed = 0
                 self._campaign()
             elif self.leader_id:
-                # A learner never campaigns, so it must drop a silent leader explicitly for its clients to be notified.
+                # A learner never campaigns, so it would keep a silent leader forever. It forgets that leader here, so
+                # that its clients learn that there is none.
                 self.forget_leader(self.leader_id, 0)
             return
         self._heartbeat_elapsed += 1
@@ -515,7 +535,8 @@ class Raft:
 
     def _is_promotable(self) -> bool:
         own = self._progress.get(self.id)
-        # Not while a snapshot is being written or loaded: a leader must serve its state and send it to others.
+        # A member must not campaign while it is still writing or loading a snapshot, because a leader has to serve its
+        # state and send it to other members.
         return own is not None and not own.is_learner and self.log.applied >= self.log.offset
 
     def _is_only_voter(self) -> bool:
@@ -545,7 +566,8 @@ class Raft:
             return
         if self.config.pre_vote and not transfer:
             self._become_pre_candidate()
-            self._record_own_vote()  # a pre-vote promises nothing: no need to wait for the disk
+            # A pre-vote promises nothing, so this member counts its own without waiting for the disk.
+            self._record_own_vote()
             if self.role is Role.PRE_CANDIDATE:
                 self._ask_for_pre_votes()
         else:
@@ -580,7 +602,10 @@ class Raft:
             self._record_own_vote()
 
     def _record_own_vote(self) -> None:
-        """Vote for this member by the same rules as for any other candidate. See :meth:`check_acknowledged`."""
+        """Count this member's vote for itself, which is a rejection if its log lacks an entry known to be committed.
+
+        As the leader, this member would overwrite that entry. See :meth:`check_acknowledged`.
+        """
         term, index = self._committed_elsewhere
         has_committed = (self.log.last_term, self.log.last) >= (term, index)
         if not has_committed:
@@ -593,11 +618,16 @@ class Raft:
         response_type = MessageType.PRE_VOTE_RESPONSE if pre_vote else MessageType.VOTE_RESPONSE
         if not pre_vote:
             self._witness(candidate, Acknowledged(message.term, has_voted=True))
+        # One vote per term prevents two leaders in that term (paper 5.2). A pre-vote for a later term is not binding,
+        # so a vote in the current term does not rule it out.
         can_vote = (
             self.vote == candidate or (not self.vote and not self.leader_id) or (pre_vote and message.term > self.term)
         )
+        # This member's disk may have been rolled back unnoticed, so its own log is not the only standard. The candidate
+        # must also have the entries that peers have reported as committed.
         has_committed = (message.log_term, message.index) >= self._committed_elsewhere
-        # A learner grants votes as well: it may have been promoted, and not have applied its promotion yet.
+        # A candidate whose log is behind this member's may lack committed entries, and would overwrite them as the
+        # leader (paper 5.4.1). A learner votes too, because it may have been promoted without knowing it yet.
         if can_vote and has_committed and self.log.is_up_to_date(message.index, message.log_term):
             self._promise(response_type, candidate, term=message.term)
             if not pre_vote:
@@ -620,13 +650,17 @@ class Raft:
     def _on_vote_response(self, message: Message) -> None:
         if message.type is MessageType.VOTE_RESPONSE and not message.reject:
             self._witness(message.from_id, Acknowledged(message.term, has_voted=True))
+        # A member can grant pre-votes to several candidates, so counting a pre-vote as a vote could elect two leaders.
         expected = MessageType.PRE_VOTE_RESPONSE if self.role is Role.PRE_CANDIDATE else MessageType.VOTE_RESPONSE
         if self.role not in (Role.PRE_CANDIDATE, Role.CANDIDATE) or message.type is not expected:
             return
         if expected is MessageType.PRE_VOTE_RESPONSE and not message.reject and message.term != self.term + 1:
-            return  # a response to an earlier pre-vote
+            # This pre-vote was granted for an earlier campaign, and says nothing about the current one.
+            return
+        # A rejection names the voter's last committed entry. This member may commit up to that index only if its own
+        # entry there has the same term. Otherwise it would commit entries that conflict with the voter's.
         if message.reject and message.log_term and self.log.matches(message.index, message.log_term):
-            self.log.commit_to(message.index)  # an entry committed on one member is committed on all
+            self.log.commit_to(message.index)
         self._record_vote(message.from_id, granted=not message.reject)
 
     def _record_vote(self, voter: int, *, granted: bool) -> None:
@@ -676,14 +710,21 @@ class Raft:
         self._follow(message.from_id)
         log = self.log
         if message.force and not message.entries and log.matches(message.index, message.log_term):
-            # A commit update. The entries up to its index have their own acknowledgement.
+            # The leader only announces a new commit index, and the matching term shows that the logs agree up to
+            # `message.index`. No response is needed, because the appends of those entries are acknowledged separately.
             log.commit_to(min(message.commit, message.index))
             return
+        # This append starts among committed entries, which may have been compacted and can then not be compared.
+        # Committed entries always match the leader's, so the leader can continue after them.
         if message.index < log.commit:
             self._promise(MessageType.APPEND_RESPONSE, message.from_id, index=log.commit)
             return
+        # The log accepts the entries only if the entry before them has the same term as on the leader. Otherwise they
+        # would extend a history that differs from the leader's (paper 5.3).
         last_new = log.maybe_append(message.index, message.log_term, message.entries)
         if last_new is not None:
+            # Entries after `last_new` have not been compared with the leader's and may conflict, so they must not be
+            # committed.
             log.commit_to(min(message.commit, last_new))
             self._promise(MessageType.APPEND_RESPONSE, message.from_id, index=last_new)
             return
@@ -700,10 +741,13 @@ class Raft:
 
     def _on_heartbeat(self, message: Message) -> None:
         leader, log, commit = message.from_id, self.log, message.commit
-        # A restored log may be long enough but end in entries that were later overwritten. (0.3.0 sends no term.)
+        # A heartbeat commits only entries that this member has acknowledged, so a missing entry means that the disk was
+        # rolled back. The term is compared too, because a restored log may be long enough but hold entries that were
+        # later overwritten, which must not be committed. Leaders of release 0.3.0 send 0 as that term.
         if commit > log.last or (commit > log.offset and message.log_term not in (0, log.term(commit))):
             raise RolledBackError(f"this member's log lacks entry {commit}, which it acknowledged to member {leader:x}")
-        # A heartbeat that may overtake appends does not show that they arrive, so it must not postpone an election.
+        # A heartbeat that may overtake appends can arrive although the appends are stuck. It must not reset the
+        # election timer, or a leader that cannot replicate would never be replaced.
         if not message.force:
             self._follow(leader)
         self._witness(leader, Acknowledged(message.term, True, message.index))
@@ -723,15 +767,19 @@ class Raft:
             self._logger.warning("%x ignored an empty snapshot message from %x", self.id, message.from_id)
             return
         self._maybe_restore(snapshot)
-        # After a restore this is the snapshot's index, and the acknowledgement waits until the snapshot is durable.
+        # After a restore, the commit index is the snapshot's index, and the response waits until the snapshot is
+        # durable.
         self._promise(MessageType.APPEND_RESPONSE, message.from_id, index=self.log.commit)
 
     def _maybe_restore(self, snapshot: Snapshot) -> bool:
         log = self.log
+        # Restoring an outdated snapshot would move the commit index and the state backwards.
         if snapshot.index <= log.commit:
             return False
+        # If the log has the snapshot's last entry, it has all earlier ones too, so committing them is enough. A restore
+        # would discard later entries that this member may have acknowledged. The terms must match, or this member would
+        # commit its own conflicting entries in place of the snapshot's.
         if log.matches(snapshot.index, snapshot.term):
-            # The log already has all the entries, so advancing the commit index is enough.
             log.commit_to(snapshot.index)
             return False
         check_conf_state(snapshot.conf_state)
@@ -792,10 +840,11 @@ class Raft:
     def _send_snapshot(self, member: int, progress: FollowerProgress) -> bool:
         log = self.log
         if not progress.recent_active:
-            return False  # the member appears to be down
+            # The member appears to be down, so an expensive transfer would be wasted.
+            return False
         index = log.applied
         check(index >= log.offset, "unapplied entries were compacted")
-        # Describes the current state. The application sends this state or a newer one.
+        # This snapshot is only metadata. The application sends the state itself, as of this index or a later one.
         snapshot = Snapshot(index, log.term(index), self.conf_state)
         self._messages.append(Message(MessageType.SNAPSHOT, member, self.id, self.term, snapshot=snapshot))
         progress.become_snapshot(index)
@@ -811,6 +860,8 @@ class Raft:
         log = self.log
         if message.reject:
             hint = min(message.reject_hint, log.last)
+            # The follower's entries up to the hint have at most the term that it sent, so the leader's entries of later
+            # terms cannot match and need no probe. The term is 0 if the follower does not know it.
             if message.log_term:
                 hint, _ = log.conflict_by_term(hint, message.log_term)
             if progress.maybe_decrease(message.index, hint):
@@ -827,7 +878,7 @@ class Raft:
                 progress.become_replicate()
         elif progress.state is ProgressState.SNAPSHOT:
             if progress.match >= log.offset:
-                # With this snapshot or a newer one, the member can continue from the entries in the log.
+                # The member has caught up to the entries that the leader still has, so normal replication can resume.
                 progress.become_probe()
                 progress.become_replicate()
         else:
@@ -846,13 +897,15 @@ class Raft:
         return self._progress.get(message.from_id)
 
     def _maybe_commit(self) -> bool:
-        """Commit the quorum's index if it is from this term (paper 5.3, 5.4.2). Return whether the commit advanced."""
+        """Commit the entries that a quorum has stored (paper 5.3). Return whether the commit index advanced."""
         log = self.log
         if self._is_only_voter():
             index = self._progress[self.id].match
         else:
             match = {member: progress.match for member, progress in self._progress.items()}
             index = joint_index(self.conf_state.voters, self.conf_state.voters_outgoing, match)
+        # An entry of an earlier term can still be overwritten by a later leader, even if a quorum has stored it. It is
+        # therefore committed only together with an entry of the current term (paper 5.4.2 and figure 8).
         if index <= log.commit or log.term(index) != self.term:
             return False
         log.commit_to(index)
@@ -896,9 +949,11 @@ class Raft:
         unheard = self._unheard_members()
         for member in self._peers:
             progress = self._progress[member]
+            # Beyond its match index, the member may have conflicting entries, which it must not commit.
             known = min(progress.match, log.commit)
             if known < log.offset:
-                known = 0  # without the entry's term, the member could not verify that its entry matches
+                # The entry has been compacted, so its term is unknown, and the member could not check its own copy.
+                known = 0
             self._messages.append(
                 Message(
                     MessageType.HEARTBEAT,
@@ -916,7 +971,10 @@ class Raft:
             progress.sent_commit = max(progress.sent_commit, known)
 
     def _unheard_members(self) -> list[int]:
-        """Return the members that have long been silent. If no quorum is heard, the fault is this leader's instead."""
+        """Return the members that have not responded for an election timeout.
+
+        The list is empty if the remaining members are no quorum, because this leader is then the one that is cut off.
+        """
         silent = [member for member in self._peers if self._progress[member].silent_ticks > self.config.election_ticks]
         if silent and self._tally({member: member not in silent for member in self._progress}) is not VoteResult.WON:
             return []
@@ -929,7 +987,7 @@ class Raft:
         progress.recent_active = True
         progress.silent_ticks = 0
         progress.heartbeats += 1
-        # The response to a heartbeat that has overtaken appends does not suggest that they were lost.
+        # If the heartbeat may have overtaken appends, those may still be in transit, and need no retransmission.
         if not message.force:
             self._maybe_retransmit(progress)
         if message.context:
@@ -943,7 +1001,8 @@ class Raft:
             self._appends_due = True
         elif progress.state is ProgressState.REPLICATE and progress.match < self.log.last:
             if progress.is_paused(self.config.inflight_messages_max, self.config.inflight_bytes_max):
-                # The member is alive but the window is stuck, so let one message through.
+                # The member is alive, but its inflight window stays full if the acknowledgements were lost. Make room
+                # for one more append.
                 progress.free_first()
             # Appends may have been lost. If there is nothing new to send, an empty append detects that.
             progress.maybe_lost = True
@@ -986,10 +1045,12 @@ class Raft:
 
     def _read_round_is_due(self) -> bool:
         reads = self._reads
+        # Until a new leader has committed an entry of its own term, its commit index may be too low, and a read at that
+        # index could miss an acknowledged write.
         return bool(reads.waiting) and not reads.pending and self.has_committed_in_term
 
     def _begin_read_round(self) -> None:
-        """Start a read round if reads are waiting, no round is in flight, and the commit index is current."""
+        """Start a round of heartbeats that confirms this leader for all waiting reads, if such a round is due."""
         while self._read_round_is_due():
             self._reads.begin(self.log.commit, self.id)
             if self._tally(self._reads.acks) is not VoteResult.WON:
@@ -999,6 +1060,7 @@ class Raft:
 
     def _maybe_finish_read_round(self) -> None:
         reads = self._reads
+        # Until a quorum has responded, a newer leader may exist, whose writes these reads would miss.
         if not reads.pending or self._tally(reads.acks) is not VoteResult.WON:
             return
         for from_id, context in reads.finish():
@@ -1029,7 +1091,8 @@ class Raft:
         if progress is None or progress.is_learner or member == self.id or member == self.lead_transferee:
             return
         self.lead_transferee = member
-        self._election_elapsed = 0  # the attempt gets a whole election timeout
+        # Restart the timer, so that the transfer has a whole election timeout before it is aborted.
+        self._election_elapsed = 0
         self._update_accepting()
         self._logger.info("%x is transferring leadership to %x", self.id, member)
         if progress.match == self.log.last:
@@ -1049,8 +1112,8 @@ class Raft:
     def apply_conf_change(self, change: ConfChange) -> ConfState:
         """Apply a committed membership change. Call this when its entry is applied.
 
-        A change that is invalid for the current configuration is ignored, identically on all members. So is a change
-        that was returned before a newer snapshot arrived, because the snapshot's configuration is already active.
+        A change that is invalid for the current configuration is ignored, identically on all members. A change is also
+        ignored if a newer snapshot has arrived meanwhile, because the snapshot's configuration includes it.
 
         Returns:
             The active configuration.
@@ -1091,7 +1154,8 @@ class Raft:
         is_voter = own is not None and not own.is_learner
         if self.role is not Role.LEADER:
             if self.role is not Role.FOLLOWER and not is_voter:
-                # A rejected vote has revealed that the change is committed. The other votes must not elect this member.
+                # This candidate has learned from a rejected vote request that its own removal or demotion is committed.
+                # It ends its campaign, so that the remaining responses cannot elect a non-voter.
                 self._become_follower(self.term, 0)
             return
         if not is_voter:

@@ -66,7 +66,9 @@ SEGMENT_NAME = re.compile(r"[0-9a-f]{16}\.wal")
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 
 COMPRESSION_LEVEL = 1
-"""On 60 KB of text, level 1 compresses to 21 % in 171 us, level -1 to 22 % in 160 us, and level 3 to 22 % in 212 us.
+"""The zstd level for frames.
+
+On 60 KB of text, level 1 compresses to 21 % in 171 us, level -1 to 22 % in 160 us, and level 3 to 22 % in 212 us.
 Incompressible data costs 11 us.
 """
 
@@ -119,21 +121,30 @@ class Wal:
         self._options = options
         self._headers = headers
         self._resume_points: dict[int, set[tuple[int, int]]] = {}
-        """By segment, some offsets up to which a replay has verified it, each with the chain CRC there."""
+        """For each segment, the (offset, chained CRC) pairs that a replay has verified.
+
+        A later replay resumes from the nearest pair instead of reading the segment from its start.
+        """
         self.bytes_written = 0
         """Bytes of frames written since the log was opened."""
         self.bytes_to_keep_free: Callable[[int], int] = lambda free_bytes: 0
-        """Given the free space, returns how much of it a new segment must leave. Called by the writing thread."""
+        """A function that takes the disk's free bytes and returns how many must stay free after allocating a segment.
+
+        The writing thread calls it.
+        """
         self._failure: StorageFailedError | None = None
         self._compress = zstandard.ZstdCompressor(level=COMPRESSION_LEVEL).compress
-        # The write position; the file is open once replay has found the tail.
+        # The segment that is being written. It is opened once a replay has found the end of the log.
         self._file: File | None = None
         self._tail_reader: SegmentReader | None = None
-        """What a replay found in the last segment."""
+        """The reader that replayed the last segment. It knows where the valid frames end, and any torn write."""
         self._next_file: File | None = None
         self._next_size = 0
         self._prepare_after = 0
-        """After a failed preallocation, the offset from which to retry. Attempts are slow on a nearly full disk."""
+        """If preallocating the next segment has failed, the write offset after which it is tried again.
+
+        Each attempt is slow on a nearly full disk, so it is not repeated with every write.
+        """
         self._begun: File | None = None
         """The file with a batch that :meth:`begin` wrote and :meth:`finish` has not synced yet."""
         self._sequence = headers[-1].sequence
@@ -147,7 +158,10 @@ class Wal:
 
     @property
     def is_fenced(self) -> bool:
-        """Whether the log is fenced and must not be used again. The marker is an empty file that moves with the log."""
+        """Whether the log is marked as unusable, because its member's disk was rolled back or cloned.
+
+        The marker is an empty file in the log's directory, so it is copied or moved together with the log.
+        """
         return FENCED_NAME in self._fs.listdir(self.directory)
 
     def set_fenced(self, is_fenced: bool) -> None:
@@ -185,7 +199,8 @@ class Wal:
             fs.mkdir(directory)
             if Wal.exists(fs, directory):
                 raise WalError(f"{directory}: a write-ahead log already exists; open it or choose another directory")
-            if read_tail(fs, directory) != NO_TAIL:  # left by a log that was deleted
+            # A deleted log may have left its tail marker behind, which would make the new log look incomplete.
+            if read_tail(fs, directory) != NO_TAIL:
                 record_tail(fs, directory, NO_TAIL)
             frame, chain = encode_segment_header(1, 0, metadata)
             header = SegmentHeader(1, 0, metadata, chain, len(frame))
@@ -268,7 +283,7 @@ class Wal:
         return len(self._headers)
 
     def volume(self) -> Volume:
-        """Measure the volume and the segments on it. Safe while another thread writes. Raises ``OSError``."""
+        """Return the disk's space and the log's share of it. Safe while another thread writes. Raises ``OSError``."""
         return self._fs.volume(self.directory, (SEGMENT_SUFFIX, NEXT_NAME))
 
     def replay(self, from_position: Position | None = None, *, read_only: bool = False) -> Iterator[ReplayedRecord]:
@@ -376,7 +391,9 @@ class Wal:
                 self._write_rest(file, last_frame, reader.last_start, 0)
                 self._fs.fsync_dir(self.directory)
                 self._segment_size = file.size()
-                file.fdatasync()  # the previous process may have died before it synced this size
+                # The tail marker must record only a durable size, and the previous process may have died before it
+                # synced the file's size.
+                file.fdatasync()
                 record_tail(self._fs, self.directory, Tail(self._sequence, self._segment_size))
             except BaseException:
                 file.close()
@@ -389,14 +406,18 @@ class Wal:
         self._zeroed_end = reader.end
 
     def _truncate_tail(self, file: File, size: int) -> None:
-        """Shrink the last segment. The marker goes first, so that a crash in between does not look like a loss."""
+        """Shrink the last segment.
+
+        The tail marker is updated first. Otherwise a crash in between would leave a segment that is shorter than its
+        marker says, which looks like lost data.
+        """
         shorter = Tail(self._sequence, size)
         if shorter < read_tail(self._fs, self.directory):
             record_tail(self._fs, self.directory, shorter)
         file.truncate(size)
 
     def _resize_tail(self, file: File, end: int) -> None:
-        """Give the last segment, whose frames stop at ``end``, as much unused space as suits the disk."""
+        """Grow or shrink the preallocated space after offset ``end`` of the last segment, to fit the free space."""
         size = file.size()
         available = self._fs.volume(self.directory).free_bytes + size - end
         unused = min(self._segment_bytes_for(available), available)
@@ -410,7 +431,8 @@ class Wal:
             try:
                 file.preallocate(wanted)
             except OSError as error:
-                if error.errno not in _NO_SPACE:  # without space the segment stays short, and the next one starts early
+                # A full disk is no error here. The segment stays short, and the next segment starts earlier.
+                if error.errno not in _NO_SPACE:
                     raise
 
     # -- writing --------------------------------------------------------------------------------------------------
@@ -446,7 +468,9 @@ class Wal:
             StorageFailedError: An I/O error made the log permanently unusable. The batch may or may not survive.
         """
         if self._begun is not None:
-            self._check()  # the kernel reports a lost page only once, so a second sync would succeed
+            # A failed sync must not be retried. The kernel reports a lost page only once, so a second sync would
+            # succeed although the data is gone.
+            self._check()
             try:
                 self._begun.fdatasync()
             except OSError as error:
@@ -458,7 +482,8 @@ class Wal:
             self._check()
             self._find_tail()
         if self._begun is not None:
-            self.finish()  # a frame must never become durable before its predecessor
+            # A frame must never become durable before its predecessor, or a crash could leave a gap in the log.
+            self.finish()
         frame_bytes_max = self._options.frame_bytes_max
         size = 0
         for record_type, payload in records:
@@ -485,7 +510,9 @@ class Wal:
             raise
         except OSError as error:
             raise self._fail(error) from error
-        except BaseException as error:  # e.g. out of memory or an interrupt: no later batch may be written
+        except BaseException as error:
+            # After an error such as MemoryError or KeyboardInterrupt, it is unknown how much of the batch was written,
+            # so no later batch may follow it.
             self._fail(OSError(errno.ECANCELED, f"interrupted by {type(error).__name__}"))
             raise
 
@@ -541,7 +568,10 @@ class Wal:
         return Position(sequence, offset)
 
     def _write_zeroing(self, file: File, frame: bytes, offset: int, end: int) -> None:
-        """Write a frame and zero-fill the next part of the file in the same call."""
+        """Write a frame and zero-fill the next part of the file in the same call.
+
+        Later frames then overwrite existing blocks, which makes their syncs faster.
+        """
         zeroed_end = min(end + self._options.zero_ahead_bytes, self._segment_size)
         buffers = (frame, memoryview(_zeros(self._options.zero_ahead_bytes))[: max(zeroed_end - end, 0)])
         written = file.pwritev(buffers, offset, durable=True)
@@ -549,12 +579,13 @@ class Wal:
             self._write_rest(file, frame, offset, written)
             zeroed_end = end
         self._zeroed_end = max(min(zeroed_end, offset + written), end)
-        if end > self._segment_size:  # a frame larger than the segment has extended the file
+        # A frame that is larger than the segment extends the file, so the tail marker needs the new size.
+        if end > self._segment_size:
             record_tail(self._fs, self.directory, Tail(self._sequence, end))
 
     @staticmethod
     def _write_rest(file: File, frame: bytes, offset: int, written: int) -> None:
-        """Durably write the rest of a frame. After a short write, the next system call raises the cause."""
+        """Durably write the rest of a frame. If an error cut the previous write short, this write raises that error."""
         while written < len(frame):
             taken = file.pwritev((memoryview(frame)[written:],), offset + written, durable=True)
             if taken <= 0:
@@ -614,7 +645,8 @@ class Wal:
         try:
             self._prepare_next(0)
         except (OSError, DiskFullError) as error:
-            if isinstance(error, OSError):  # a lack of space is reported when a write has to wait for it
+            # A full disk is not logged here. It is reported later, if a write has to wait for space.
+            if isinstance(error, OSError):
                 log.warning("%s: cannot prepare the next WAL segment yet: %s", join(self.directory, NEXT_NAME), error)
             self._prepare_after = self._offset + self._segment_size // 8
             with contextlib.suppress(OSError):
@@ -630,7 +662,7 @@ class Wal:
             self._remove_next()
         free_bytes = self._fs.volume(self.directory).free_bytes
         available = free_bytes - self.bytes_to_keep_free(free_bytes)
-        # At most a third of what is available, because the entries written there also enlarge the next snapshot.
+        # The segment takes at most a third of the available space, because its entries also enlarge the next snapshot.
         size = min(self._segment_bytes_for(free_bytes), max(available // 3, limits.WAL_SEGMENT_BYTES_MIN))
         size = max(size, needed_bytes)
         try:
@@ -675,7 +707,8 @@ class Wal:
         written = file.pwritev((beginning,), 0)
         if written != len(beginning):
             self._write_rest(file, beginning, 0, written)
-        file.fdatasync()  # also syncs the file size
+        # The contents and the file's size must be durable before the rename makes the file part of the log.
+        file.fdatasync()
         self._fs.rename(join(self.directory, NEXT_NAME), segment_path(self.directory, sequence))
         self._fs.fsync_dir(self.directory)
         record_tail(self._fs, self.directory, Tail(sequence, self._next_size))
@@ -752,4 +785,5 @@ def _zeros(count: int) -> bytes:
 assert HEADER_BYTES + SEGMENT_HEAD.size + FRAME_ALIGN < 512
 
 
-Record = ReplayedRecord  # Its name up to 0.10.0.
+# Releases up to 0.10.0 used this name for the class.
+Record = ReplayedRecord

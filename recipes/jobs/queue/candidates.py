@@ -21,7 +21,10 @@ CHOICES = 32
 """Competing consumers choose among this many leading free items."""
 
 PREFETCH_CHOICES = 128
-"""The same while they prefetch. Their batches would overlap in fewer, so that only one could win per round trip."""
+"""Competing consumers that prefetch choose among this many leading free items.
+
+With fewer items, their batches would overlap, and only one consumer's claim would succeed in each round trip.
+"""
 
 LINKS_MAX = 3
 CANDIDATES_MAX = 48

@@ -115,7 +115,7 @@ class Governor:
         self._world.after(2.0, partial(self._found, steps, ["root", *citizens]))
 
     def stop(self) -> None:
-        """Let the rights be as they are."""
+        """Stop changing permissions."""
         self._stopped = True
 
     def _found(self, steps: list[tuple[str, Message]], users: list[str]) -> None:
