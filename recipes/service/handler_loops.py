@@ -87,6 +87,11 @@ class HandlerLoops:
         return bool(self._tasks)
 
     @property
+    def is_running(self) -> bool:
+        """Whether a handler is running or can still be called. Safe on any thread."""
+        return not all(task.done() for task in self._tasks.copy().values())
+
+    @property
     def is_session_alive(self) -> bool:
         """Whether the shared lease has been granted and is still valid. Safe on any thread."""
         return self._session.current.state is not SessionState.LOST
@@ -139,7 +144,7 @@ class HandlerLoops:
             await first_of(self._wait_for_loops(self._drain), self._hurried.wait())
         finally:
             self.deadline.set_result(None)
-        if not all(task.done() for task in self._tasks.values()):
+        if self.is_running:
             coordinator.report_overrun()
         await first_of(self._wait_for_loops(UNWIND_SECONDS), self._hurried.wait())
         for _ in range(CANCEL_ROUNDS):

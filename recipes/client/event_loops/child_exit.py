@@ -29,6 +29,8 @@ Hook = Callable[[], None]
 THREAD_POOL_SECONDS_MAX = 2.0
 """How long the finalizers wait for the calls in thread pools. Such a call may itself be waiting for a finalizer."""
 
+_CLOSING_FINALIZERS = ("Queue._finalize_close", "Pool._terminate_pool", "BaseManager._finalize_manager")
+
 _postponed: list[Hook] = []
 after_fork_in_child(_postponed.clear)
 
@@ -40,6 +42,13 @@ def add_finalizer(hook: Hook, *, priority: int, if_postponed: Hook = lambda: Non
         if_postponed: Called in the hook's place if that has to wait for threads.
     """
     import_module("multiprocessing.util").Finalize(None, _finalize, (hook, if_postponed), exitpriority=priority)
+
+
+def will_close_queues() -> bool:
+    """Return whether a pending finalizer closes a pool, a manager, or a queue that this process has written to."""
+    finalizers = import_module("multiprocessing.util")._finalizer_registry.copy().values()
+    callbacks = [getattr(finalizer, "_callback", None) for finalizer in finalizers]
+    return any(getattr(callback, "__qualname__", "") in _CLOSING_FINALIZERS for callback in callbacks)
 
 
 def _finalize(hook: Hook, if_postponed: Hook) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -214,3 +215,91 @@ def test_exit_hook_can_use_a_manager_if_the_only_threads_are_those_of_an_idle_po
         child_exit.add_finalizer(lambda: print(shared[0]), priority=1000)
     """
     assert run(body) == ["open"]
+
+
+def assert_warns_before_python_3_13(lines: list[str]) -> None:
+    assert len(lines) == (1 if sys.version_info < (3, 13) else 0), lines
+    for line in lines:
+        assert re.search(r"closing the queues, pools and managers .* call svc\.stop\(\)", line)
+
+
+@pytest.mark.parametrize(
+    "shared",
+    [
+        "multiprocessing.Queue(); shared.put(1)",
+        pytest.param("multiprocessing.Pool(1)", marks=pytest.mark.release),
+        pytest.param("multiprocessing.Manager()", marks=pytest.mark.release),
+    ],
+)
+@pytest.mark.parametrize("declare", ["svc.task(timeout=60)", "svc.subscribe('news', broadcast=True)"])
+def test_child_warns_that_its_queues_close_and_keeps_its_handlers(run: Run, declare: str, shared: str) -> None:
+    body = f"""
+        global shared
+        shared = {shared}
+        handled = threading.Event()
+
+        @{declare}
+        def handle(text: str):
+            handled.set()
+
+        def work():
+            threading.main_thread().join()
+            {"handle.enqueue('late')" if "task" in declare else "svc.publish('news', 'late')"}
+            handled.wait()
+
+        svc.start()
+        threading.Thread(target=work).start()
+        sys.exit(0)
+    """
+    assert_warns_before_python_3_13(run(body))
+
+
+RUNNING_JOB = """
+    global results
+    results = multiprocessing.Queue()
+
+    @svc.task(timeout=60)
+    def render():
+        results.put("started")
+        until(lambda: {ends_when})
+        results.put("result")
+
+    svc.start()
+    render.enqueue()
+    results.get()
+    threading.Thread(target=threading.main_thread().join).start()
+    {last_step}
+"""
+
+
+def test_child_warns_of_a_job_that_still_runs_after_a_drain(run: Run) -> None:
+    body = RUNNING_JOB.format(ends_when="threading._SHUTTING_DOWN", last_step="svc.drain()")
+    assert_warns_before_python_3_13(run(body))
+
+
+def test_stop_in_the_target_delivers_the_result_of_a_running_job_without_a_warning(run: Run) -> None:
+    body = RUNNING_JOB.format(ends_when="svc.health().draining", last_step="svc.stop(); print(results.get())")
+    assert run(body) == ["result"]
+
+
+def test_child_with_a_queue_but_no_handlers_does_not_warn(run: Run) -> None:
+    body = """
+        global results
+        results = multiprocessing.Queue()
+        results.put(1)
+        register()
+        threading.Thread(target=threading.main_thread().join).start()
+    """
+    assert run(body) == []
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 13), reason="Python itself waits for threads before the finalizers")
+def test_child_with_handlers_ends_silently_if_its_thread_waits_for_a_daemon_process(run: Run) -> None:
+    body = """
+        daemon = multiprocessing.Process(target=threading.Event().wait, daemon=True)
+        daemon.start()
+        threading.Thread(target=daemon.join).start()
+        svc.task(name="render", timeout=60)(lambda: None)
+        svc.start()
+    """
+    assert run(body) == []
