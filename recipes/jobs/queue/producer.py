@@ -24,6 +24,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+from recipes._base.enum_names import warn_if_enum
 from recipes._base.loggers import get_logger
 from recipes._core.handoff import Handoff, compose_handoff, reserve_revision
 from recipes._core.metadata import encode_metadata
@@ -188,6 +189,8 @@ class Enqueue:
         """Return the writes, and set what describes the attempt. No I/O."""
         store = self._store
         name = origin.new_id() if self._id is None else self._id
+        if type(name) is not str:
+            warn_if_enum("job id", name, uses_value=len(values) == 1)
         ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
         folder = store.origin_key(origin, "")
         puts: list[Operation] = [Put(folder + item_id, value) for item_id, value in zip(ids, values, strict=True)]
