@@ -398,10 +398,7 @@ class AuthStore:
             )
             for user in state.users
         }
-        roles = {
-            role.name.decode(): _in_order({(one.key, one.range_end): one.permType for one in role.keyPermission})
-            for role in state.roles
-        }
+        roles = {role.name.decode(): _role_of(role) for role in state.roles}
         self._users, self._roles = users, roles
         self.revision, self.enabled = state.revision, state.enabled
         self._permission_cache.clear()
@@ -447,6 +444,17 @@ _UNKNOWN_USER = User()
 
 def _without(user: User, role: str) -> User:
     return replace(user, roles=tuple(name for name in user.roles if name != role)) if role in user.roles else user
+
+
+def _role_of(message: RoleMessage) -> Role:
+    """Convert a stored role. etcd can store several permissions for one range, and then grants all of them."""
+    role: Role = {}
+    for permission in message.keyPermission:
+        span = (permission.key, permission.range_end)
+        kinds = {permission.permType, role.get(span)}
+        allows_both = READWRITE in kinds or kinds == {READ, WRITE}
+        role[span] = READWRITE if allows_both else permission.permType
+    return _in_order(role)
 
 
 def _in_order(role: Role) -> Role:

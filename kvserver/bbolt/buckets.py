@@ -60,7 +60,7 @@ class DatabaseMetadata:
         term: The term at that index.
         compact_revision: The oldest readable revision.
         removed_revision: The last compact revision whose obsolete versions have all been removed.
-        leases: ID, granted TTL and, if checkpointed, remaining seconds. Sorted by ID.
+        leases: ID, granted TTL and, if checkpointed, remaining seconds. Sorted by :func:`lease_key`.
         alarms: The active alarms.
         members: The cluster members.
         removed_members: The IDs of removed members, which are never reused.
@@ -88,8 +88,10 @@ def buckets_of(state: DatabaseMetadata, history: Bucket) -> list[Bucket]:
     auth = [(b"authRevision", _number(state.users.revision))]
     if state.users.enabled:
         auth.insert(0, (b"authEnabled", b"\x01"))
+    # bbolt forbids empty keys. The only alarm that would have one is NONE for member 0, which etcd does not store.
+    alarms = sorted((alarm.SerializeToString(), b"") for alarm in state.alarms if alarm.ByteSize())
     return [
-        ItemsBucket(b"alarm", sorted((alarm.SerializeToString(), b"") for alarm in state.alarms)),
+        ItemsBucket(b"alarm", alarms),
         ItemsBucket(b"auth", auth),
         ItemsBucket(b"authRoles", sorted((role.name, role.SerializeToString()) for role in state.users.roles)),
         ItemsBucket(b"authUsers", sorted((user.name, user.SerializeToString()) for user in state.users.users)),
@@ -109,9 +111,15 @@ class _LeaseItems:
         self._leases = leases
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        for lease_id, ttl, *checkpoint in self._leases:
+        for row in self._leases:
+            lease_id, ttl, *checkpoint = row
             lease = Lease(ID=lease_id, TTL=ttl, RemainingTTL=checkpoint[0] if checkpoint else 0)
-            yield _number(lease_id), lease.SerializeToString()
+            yield lease_key(row), lease.SerializeToString()
+
+
+def lease_key(row: tuple[int, ...]) -> bytes:
+    """Return a lease's key in its bucket. A client may choose a negative ID, which sorts after the positive ones."""
+    return row[0].to_bytes(8, "big", signed=True)
 
 
 def _number(value: int) -> bytes:
@@ -214,9 +222,10 @@ def _read_revision(meta: Mapping[bytes, bytes], name: bytes) -> int:
 
 def _read_lease(key: bytes, value: bytes) -> tuple[int, ...]:
     lease = Lease.FromString(value)
-    if _read_number(key) != lease.ID:
+    row = (lease.ID, lease.TTL)
+    if key != lease_key(row):
         raise ValueError(f"lease {lease.ID:x} is stored under the wrong key {key.hex()}")
-    return (lease.ID, lease.TTL, lease.RemainingTTL) if 0 < lease.RemainingTTL < lease.TTL else (lease.ID, lease.TTL)
+    return (*row, lease.RemainingTTL) if 0 < lease.RemainingTTL < lease.TTL else row
 
 
 def _read_member(value: bytes) -> Member:

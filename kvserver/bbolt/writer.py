@@ -10,6 +10,7 @@ Page order: the two meta pages, the empty freelist, each bucket's leaves and bra
 
 from __future__ import annotations
 
+import math
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
@@ -217,8 +218,10 @@ def _plan(bucket: Bucket, next_page: int) -> Generator[None, None, tuple[_Plan, 
     branches: list[tuple[int, list[tuple[bytes, int]]]] = []
     while len(children) > 1:
         above = []
-        for start in range(0, len(children), CHILDREN_MAX):
-            part = children[start : start + CHILDREN_MAX]
+        # The children are spread evenly, because bbolt panics when it rebalances the only child of a branch.
+        count = math.ceil(len(children) / CHILDREN_MAX)
+        for number in range(count):
+            part = children[len(children) * number // count : len(children) * (number + 1) // count]
             branches.append((page_id, part))
             above.append((part[0][0], page_id))
             page_id += pages_for(branch_bytes(part))

@@ -9,12 +9,15 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.bbolt.writer import CHILDREN_MAX, LEAF_BYTES
 from kvserver.errors import DataDirError
+from kvserver.mvcc import Store
 from kvserver.node.start.bootstrap import Identity
 from kvserver.node.start.data_dir import open_data_dir
 from kvserver.storage import OsFileSystem
 from recipes import Client
 from recipes._tools.ctl.cli import main
+from tests.bbolt.stores import file_of
 from tests.bbolt.visible_state import (
     add_users,
     check_alice,
@@ -120,3 +123,16 @@ async def check_writes_and_compaction(kv: Client) -> None:
     written = await kv.put("after", "the restore")
     await kv.compact(written.revision, physical=True)
     assert (await kv.maintenance.hash_kv()).compact_revision == written.revision
+
+
+async def test_etcd_compacts_a_backup_with_one_leaf_more_than_a_branch_holds(tmp_path: Path) -> None:
+    store = Store()
+    for number in range(CHILDREN_MAX):
+        store.put(b"%d" % number, bytes(LEAF_BYTES))
+    store.put(b"last", b"old")
+    store.put(b"last", b"new")
+    snapshot = tmp_path / "ours.db"
+    snapshot.write_bytes(file_of(store))
+    with restored_etcd(snapshot, tmp_path / "etcd") as etcd:
+        async with Client(etcd.endpoint, timeout=30) as kv:
+            await check_writes_and_compaction(kv)

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import io
+from itertools import product
 
+import pytest
+
+from kvserver.bbolt.buckets import DatabaseMetadata
 from kvserver.bbolt.contents import Contents
+from kvserver.limits import LEASE_TTL_MAX_SECONDS
 from kvserver.mvcc import Store
 from kvserver.mvcc.ranges import run
 from kvserver.node.core.backup_stream import DatabaseStream
@@ -60,3 +65,30 @@ def test_backup_stream_yields_a_database_file_without_later_writes() -> None:
     assert contents.metadata.leases == leases
     assert contents.metadata.index == index
     assert [alarm.memberID for alarm in contents.metadata.alarms] == [3]
+
+
+def metadata_of_backup(machine: StateMachine) -> DatabaseMetadata:
+    stream = DatabaseStream(machine, PIECE_BYTES)
+    file = io.BytesIO()
+    while not stream.done:
+        file.write(run(stream.piece()))
+    return Contents(file, "test.db").metadata
+
+
+def test_backup_keeps_leases_with_any_id_and_ttl_across_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvserver.lease.lessor.LEASE_LIST_SLICE", 2)
+    machine = new_machine()
+    for lease_id, ttl in ((-1, LEASE_TTL_MAX_SECONDS), (2**63 - 1, 0), (1, -1), (-(2**63), -(2**63)), (-7, 1)):
+        machine.lessor.grant(lease_id, ttl)
+    machine.lessor.checkpoint(-1, LEASE_TTL_MAX_SECONDS - 1)
+    assert sorted(metadata_of_backup(machine).leases) == machine.lessor.snapshot()
+
+
+def test_backup_keeps_every_alarm_except_the_empty_one() -> None:
+    machine = new_machine()
+    alarms = list(product((0, 2**64 - 1), (-(2**31), pb.NONE, pb.NOSPACE, 2**31 - 1)))
+    for index, (member_id, kind) in enumerate(alarms, 1):
+        request = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=member_id, alarm=kind)
+        machine.apply(entry_of(index, b"\x07", request), None)
+    kept = {(alarm.memberID, alarm.alarm) for alarm in metadata_of_backup(machine).alarms}
+    assert kept == set(alarms) - {(0, pb.NONE)}

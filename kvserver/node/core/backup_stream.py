@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterator
 from heapq import merge
 
 from kvserver import limits
-from kvserver.bbolt.buckets import DatabaseMetadata, buckets_of
+from kvserver.bbolt.buckets import DatabaseMetadata, buckets_of, lease_key
 from kvserver.bbolt.history import KeyBucket
 from kvserver.bbolt.writer import DatabaseWriter
 from kvserver.lease import LeaseRow
@@ -90,7 +90,7 @@ class DatabaseStream:
 
 
 class _Leases:
-    """Leases in id order. There may be a million, so they are sorted in slices and then merged."""
+    """Leases in key order. There may be a million, so they are sorted in slices and then merged."""
 
     def __init__(self, slices: Iterator[list[LeaseRow]]) -> None:
         self._unsorted = slices
@@ -99,8 +99,8 @@ class _Leases:
     def sort(self) -> Generator[None, None, None]:
         """Sort one slice per step."""
         for some in self._unsorted:
-            self._runs.append(sorted(some))
+            self._runs.append(sorted(some, key=lease_key))
             yield
 
     def __iter__(self) -> Iterator[LeaseRow]:
-        return merge(*self._runs)
+        return merge(*self._runs, key=lease_key)
