@@ -7,7 +7,6 @@ lost writes can neither repeat a fencing token nor make replicas diverge.
 from __future__ import annotations
 
 import argparse
-import os
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
@@ -32,6 +31,7 @@ from kvserver.storage.fs import FILE_MODE
 from kvserver.storage.wal import SEGMENT_NAME, segment_path
 from kvserver.storage.wal_tail import read_tail
 from kvserver.storage.wal_verification import SegmentReader, records_of
+from kvserver.system import disk_sync
 
 
 def parser() -> argparse.ArgumentParser:
@@ -154,8 +154,8 @@ def _save(machine: StateMachine, path: Path) -> None:
                     break
                 file.write(run(stream.piece()))
             file.flush()
-            os.fsync(file.fileno())
+            disk_sync.fsync(file.fileno())
+        disk_sync.sync_directory_if_possible(path.parent)
     except BaseException:
         path.unlink()
         raise
-    OsFileSystem().fsync_dir(str(path.parent))

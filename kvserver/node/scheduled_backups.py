@@ -32,7 +32,7 @@ from kvserver.bbolt.pages import DatabaseError
 from kvserver.errors import ConfigError, KvError
 from kvserver.metrics import Value
 from kvserver.node.backup_volume import BackupVolume, NotRespondingError
-from kvserver.storage import OsFileSystem
+from kvserver.system import disk_sync
 
 log = logging.getLogger("kvserver.backups")
 
@@ -56,7 +56,7 @@ def check_directory(directory: Path) -> None:
         ConfigError: the directory is permanently unwritable.
     """
     try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _create_directory(directory)
         tempfile.TemporaryFile(dir=directory).close()
     except OSError as error:
         said = f"--backup-dir={directory} cannot be written: {(error.strerror or str(error)).lower()}"
@@ -215,7 +215,7 @@ class Backups:
 
     def _prepare(self) -> list[_Backup]:
         """Delete this member's partial files left by a crash; return its backups, oldest first."""
-        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _create_directory(self._directory)
         for path in self._directory.glob(f"*{PART_SUFFIX}"):
             if self._pattern.fullmatch(path.stem):
                 path.unlink()
@@ -226,6 +226,14 @@ class Backups:
         return sorted(_Backup(int(match[2]), match[1], path) for match, path in matches if match)
 
 
+def _create_directory(directory: Path) -> None:
+    """Create a directory durably, so that a power loss cannot remove it together with its backups."""
+    missing = [path for path in (directory, *directory.parents) if not path.exists()]
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for path in missing:
+        disk_sync.sync_directory_if_possible(path.parent)
+
+
 def _create(part: Path) -> BinaryIO:
     # Readable only by the owner, because it contains all data.
     return open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
@@ -234,11 +242,7 @@ def _create(part: Path) -> BinaryIO:
 def _publish(part: Path, path: Path) -> None:
     """Rename a backup durably, so that a power loss cannot keep the deletion of an old backup but lose this one."""
     part.rename(path)
-    try:
-        OsFileSystem().fsync_dir(str(path.parent))
-    except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # unsupported on some network file systems
-            raise
+    disk_sync.sync_directory_if_possible(path.parent)
 
 
 def _discard(opened: ExitStack, part: Path) -> None:
@@ -250,7 +254,7 @@ def _discard(opened: ExitStack, part: Path) -> None:
 
 def _sync(file: BinaryIO) -> None:
     file.flush()
-    os.fsync(file.fileno())
+    disk_sync.fsync(file.fileno())
     # Drop the page cache, so that verification reads from the disk.
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

@@ -22,7 +22,11 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from kvserver.errors import DataDirError
+from kvserver.system import disk_sync
 from kvserver.system.file_lock import try_lock_directory
+
+if sys.platform != "win32":
+    import fcntl
 
 DIRECTORY_MODE = 0o700
 FILE_MODE = 0o600
@@ -152,30 +156,6 @@ def write_all(file: File, data: bytes, offset: int) -> None:
         written += taken
 
 
-_UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY)
-"""The errors of an operation that a file system lacks. On macOS, ENOTSUP and EOPNOTSUPP differ."""
-
-if sys.platform == "win32":
-    _FULL_FSYNC = 0
-else:
-    import fcntl
-
-    _FULL_FSYNC: int = getattr(fcntl, "F_FULLFSYNC", 0)
-
-
-def _fsync(fd: int) -> None:
-    """Sync a file or a directory. On macOS, ``fsync`` alone leaves the data in the drive's cache."""
-    if _FULL_FSYNC:
-        try:
-            fcntl.fcntl(fd, _FULL_FSYNC)
-        except OSError as error:
-            if error.errno not in _UNSUPPORTED:  # after an I/O error, a successful fsync would prove nothing
-                raise
-        else:
-            return
-    os.fsync(fd)
-
-
 class OsFile:
     """A :class:`File` backed by an OS file descriptor."""
 
@@ -211,7 +191,7 @@ class OsFile:
             except OSError as error:
                 if error.errno == errno.ENXIO:  # no more data
                     break
-                if error.errno not in _UNSUPPORTED:
+                if error.errno not in disk_sync.UNSUPPORTED:
                     raise
                 start = offset  # the file system does not report holes
                 offset = size
@@ -234,10 +214,7 @@ class OsFile:
                 os.posix_fadvise(self._fd, offset, size, os.POSIX_FADV_DONTNEED)
 
     def fdatasync(self) -> None:
-        if hasattr(os, "fdatasync") and not _FULL_FSYNC:
-            os.fdatasync(self._fd)
-        else:
-            _fsync(self._fd)
+        disk_sync.fdatasync(self._fd)
 
     def preallocate(self, size: int) -> None:
         have = self.size()
@@ -247,7 +224,7 @@ class OsFile:
             try:
                 os.posix_fallocate(self._fd, have, size - have)
             except OSError as error:
-                if error.errno not in _UNSUPPORTED:
+                if error.errno not in disk_sync.UNSUPPORTED:
                     raise
                 self.truncate(size)  # no fallocate support: a sparse file also reads as zeros
         else:
@@ -339,7 +316,7 @@ class OsFileSystem:
     def fsync_dir(self, path: str) -> None:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            _fsync(fd)
+            disk_sync.fsync(fd)
         finally:
             os.close(fd)
 

@@ -16,6 +16,8 @@ import time
 from contextlib import suppress
 from typing import BinaryIO, Self
 
+from kvserver.system import disk_sync
+
 ABANDONED_SECONDS = 600
 """Where files cannot be locked, a temporary file counts as a leftover once it has not changed for this long."""
 
@@ -48,14 +50,15 @@ class AtomicFile:
                 os.unlink(self._temporary)
 
     def commit(self) -> None:
-        """Sync the content, and rename it into place."""
+        """Sync the content, and durably rename it into place."""
         self.file.flush()
-        os.fsync(self.file.fileno())  # Otherwise, a power loss could replace the old file with an empty one.
+        disk_sync.fsync(self.file.fileno())  # Otherwise, a power loss could replace the old file with an empty one.
         try:
             os.replace(self._temporary, self._path)  # The file is still locked, so no writer takes it for a leftover.
         except OSError:  # Windows cannot rename an open file, nor can some folders that it shares with other systems.
             self.file.close()
             os.replace(self._temporary, self._path)
+        disk_sync.sync_directory_if_possible(os.path.dirname(self._path) or os.curdir)
 
 
 def _create_temporary(prefix: str, mode: int) -> tuple[str, BinaryIO]:

@@ -23,6 +23,7 @@ from kvserver.node.scheduled_backups import Backups, check_directory
 from kvserver.server import Server
 from tests.bbolt.stores import file_of, store_of
 from tests.support.clock import Clock
+from tests.support.failing_sync import failing_sync
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
@@ -283,3 +284,13 @@ async def test_server_starts_and_stops_while_the_backup_volume_hangs(
     async with asyncio.timeout(60), Server(config):
         await eventually(lambda: len(hang.threads) == 2)
     assert "backups could not be checked: the volume is not responding" in caplog.text
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("failing", [".", "new", "new/backups"])
+@pytest.mark.parametrize(("code", "succeeds"), [(errno.EIO, False), (errno.EINVAL, True), (errno.EACCES, True)])
+async def test_backup_needs_the_sync_of_each_changed_directory_unless_that_is_impossible(
+    tmp_path: Path, failing: str, code: int, succeeds: bool
+) -> None:
+    with failing_sync(tmp_path / failing, code):
+        assert await Node().backups(tmp_path / "new" / "backups").make() == succeeds

@@ -13,7 +13,6 @@ import pytest
 
 from kvserver.errors import DataDirError
 from kvserver.storage import FileSystem, OsFileSystem
-from kvserver.storage import fs as fs_module
 from tests.support.platforms import WINDOWS, needs_file_modes, needs_linux, not_on_windows
 from tests.support.simfs import SimFileSystem
 
@@ -165,7 +164,7 @@ def test_full_fsync_falls_back_to_fsync_only_where_it_is_unsupported(
 
     file = OsFileSystem().open(str(tmp_path / "file"), create=True)
     with monkeypatch.context() as patch:
-        patch.setattr(fs_module, "_FULL_FSYNC", 51)
+        patch.setattr("kvserver.system.disk_sync._FULL_FSYNC", 51)
         patch.setattr("fcntl.fcntl", full_fsync)
         patch.setattr(os, "fsync", synced.append)
         file.fdatasync()

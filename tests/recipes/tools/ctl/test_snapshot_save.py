@@ -59,6 +59,6 @@ def test_overlapping_saves_leave_a_valid_backup(tmp_path: Path, monkeypatch: pyt
         assert snapshot("save") == 0
 
     with NodeProcess() as node:
-        monkeypatch.setattr("os.fsync", save_meanwhile)
+        monkeypatch.setattr("kvserver.system.disk_sync.fsync", save_meanwhile)
         assert snapshot("save") == snapshot("status") == 0
     assert list(tmp_path.iterdir()) == [path]
