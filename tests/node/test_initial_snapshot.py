@@ -19,8 +19,9 @@ from kvserver.mvcc import Store
 from kvserver.node.core.cluster_version import knows_format_4
 from kvserver.node.start.assembly import assemble
 from kvserver.node.start.bootstrap import Identity
-from kvserver.node.start.initial_snapshot import UNFINISHED_SUFFIX, InitialSnapshot, make_data_dir
-from kvserver.proto.auth_pb2 import User, UserAddOptions
+from kvserver.node.start.initial_snapshot import InitialSnapshot, make_data_dir
+from kvserver.node.start.restore_staging import UNFINISHED_SUFFIX
+from kvserver.proto.auth_pb2 import Permission, Role, User, UserAddOptions
 from kvserver.proto.rpc_pb2 import NOSPACE, AlarmMember
 from kvserver.storage import File, OsFileSystem
 from kvserver.system.runtime import system_rng
@@ -186,3 +187,22 @@ def test_restore_honours_a_separate_wal_dir(tmp_path: Path, snapshot: InitialSna
     assert assembly.engine.machine.store.revision == STORE.revision + 10
     assembly.data_dir.wal.close()
     assembly.data_dir.lock.release()
+
+
+def test_restore_combines_the_permissions_that_etcd_has_stored_for_one_range(
+    tmp_path: Path, snapshot: InitialSnapshot
+) -> None:
+    granted = [Permission(permType=kind, key=b"a", range_end=b"b") for kind in (Permission.READ, Permission.WRITE)]
+    users = AuthState(False, 4, [], [Role(name=b"app", keyPermission=granted)])
+    Path(snapshot.path).write_bytes(file_of(STORE, replace(STATE, users=users)))
+    make(tmp_path, snapshot)
+    _, (_, _, restored, *_) = state_of(tmp_path, "a")
+    combined = Permission(permType=Permission.READWRITE, key=b"a", range_end=b"b")
+    assert restored == users._replace(roles=[Role(name=b"app", keyPermission=[combined])])
+
+
+def test_restore_explains_a_user_name_that_is_not_utf8(tmp_path: Path, snapshot: InitialSnapshot) -> None:
+    users = AuthState(False, 2, [User(name=b"ren\xe9")], [])
+    Path(snapshot.path).write_bytes(file_of(STORE, replace(STATE, users=users)))
+    with pytest.raises(DataDirError, match=r"b'ren\\xe9', which is not UTF-8"):
+        make(tmp_path, snapshot)

@@ -16,6 +16,7 @@ from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
 from kvserver.cluster.ca import SAVED, Authorities, PemFiles, fingerprint, read_files
 from kvserver.config import Config
 from kvserver.errors import DataDirError
+from kvserver.node.start.restore_staging import check_outside
 from kvserver.security.issuing import replace_file
 from kvserver.storage import OsFileSystem
 
@@ -70,6 +71,7 @@ def stage(home: ClusterDir, backup: Path, authorities: Path | None) -> None:
         files = read_files(authorities, SAVED)
         Authorities(files)
     _digest(str(backup), backup.stat().st_mtime_ns)
+    check_outside(backup, (home.path / _STAGED, home.path / _UNFINISHED))
     home.create()
     discard(home)
     folder = home.path / _UNFINISHED

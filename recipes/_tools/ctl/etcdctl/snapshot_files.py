@@ -16,7 +16,7 @@ from kvserver.errors import KvError, StartupError
 from kvserver.mvcc import Store
 from kvserver.mvcc.requests import apply_range, check_range
 from kvserver.node.core.transport import whole
-from kvserver.node.start.initial_snapshot import InitialSnapshot, counted, is_empty, make_data_dir
+from kvserver.node.start.initial_snapshot import InitialSnapshot, counted, make_data_dir
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from kvserver.storage import OsFileSystem
@@ -131,10 +131,6 @@ def restore(invocation: Invocation) -> None:
         )
     except (StartupError, ValueError) as error:
         raise CommandError(EXIT_ERROR, str(error)) from None
-    if config.data_path.exists() and not is_empty(config.data_path):
-        raise CommandError(EXIT_ERROR, f'data-dir "{config.data_path}" not empty or could not be read')
-    if config.wal_dir and config.wal_path.exists():
-        raise CommandError(EXIT_ERROR, f'wal-dir "{config.wal_path}" exists')
     progress = ProgressLine(invocation, "restored")
     exact = bump_by if "bump-revision" in flags.given else None
     snapshot = InitialSnapshot(path, exact, needs_digest=not flags.on("skip-hash-check"), progress=progress)
