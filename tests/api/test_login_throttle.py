@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Callable
+from unittest.mock import patch
 
 import pytest
 
@@ -20,18 +22,18 @@ class Member(Passwords):
 
     def __init__(self) -> None:
         super().__init__(4)
-        self._dummy_hash = "dummy"
         self.stored = "hash of right"
         self.bcrypt_runs = 0
         self.is_overloaded = False
         self._guesses = itertools.count()
 
-    async def _run(self, password: bytes, salt: str) -> str:
+    async def _run(self, work: Callable[[], bool]) -> bool:
         if self.is_overloaded:
             raise errors.TooManyRequestsError
         self.bcrypt_runs += 1
         await asyncio.sleep(BCRYPT_SECONDS)
-        return f"hash of {password.decode()}"
+        with patch("kvserver.api.passwords._hash", lambda password, *_: f"hash of {password.decode()}"):
+            return work()
 
     async def log_in(self, password: str = "right", client: str = "shared", user: str = "app") -> bool | None:
         """Return the verdict, or None for "too many requests"."""

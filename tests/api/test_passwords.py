@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from unittest.mock import patch
 
 import bcrypt
 import pytest
@@ -52,6 +53,38 @@ def test_verified_password_is_cached(monkeypatch: pytest.MonkeyPatch) -> None:
         assert all(await asyncio.gather(*(passwords.matches("pw", hashed, user="ann", client="") for _ in range(100))))
 
     asyncio.run(main())
+
+
+def log_in_fleet(tried: list[str], hashed: str) -> tuple[list[bool], list[bytes]]:
+    """Try each password from its own address. Return the verdicts, and the salt of each bcrypt run."""
+
+    async def main() -> list[bool]:
+        passwords = Passwords(5)
+        logins = (passwords.matches(word, hashed, user="app", client=str(number)) for number, word in enumerate(tried))
+        return await asyncio.gather(*logins)
+
+    with patch.object(bcrypt, "hashpw", wraps=bcrypt.hashpw) as hashpw:
+        return asyncio.run(main()), [call.args[1] for call in hashpw.call_args_list]
+
+
+def test_fleet_with_one_password_costs_one_bcrypt_run_per_thread() -> None:
+    verdicts, salts = log_in_fleet(["pw"] * 300, bcrypt.hashpw(b"pw", bcrypt.gensalt(5)).decode())
+    assert all(verdicts)
+    assert len(salts) <= 2
+
+
+def test_each_guess_among_a_fleet_costs_a_bcrypt_run() -> None:
+    verdicts, salts = log_in_fleet(["pw", "guess"] * 10, bcrypt.hashpw(b"pw", bcrypt.gensalt(5)).decode())
+    assert verdicts == [True, False] * 10
+    assert len(salts) > 10
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_unknown_user_costs_as_much_as_a_wrong_password(is_known: bool) -> None:
+    hashed = bcrypt.hashpw(b"pw", bcrypt.gensalt(5)).decode() if is_known else ""
+    verdicts, salts = log_in_fleet(["", "guess", "guess"], hashed)
+    assert not any(verdicts)
+    assert [salt[:7] for salt in salts] == [b"$2b$05$"] * 3
 
 
 def test_password_hashing_is_rejected_when_too_many_requests_wait(monkeypatch: pytest.MonkeyPatch) -> None:
