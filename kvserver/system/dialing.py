@@ -18,7 +18,7 @@ from contextlib import suppress
 from types import BuiltinMethodType
 from typing import Any, TypeVar
 
-from kvserver.system.lookups import Lookup, is_ip_address, look_up
+from kvserver.system.lookups import AddressInfo, Entry, Lookup, LookupTimeoutError, is_ip_address, look_up
 from kvserver.system.tcp import addresses_in, connect_progress
 
 Candidate = TypeVar("Candidate")
@@ -89,7 +89,8 @@ async def resolve(host: str, timeout_seconds: float | None = None, *, port: int 
     """Return a host's IP addresses in the system's order of preference.
 
     Raises:
-        LookupTimeoutError: The lookup continues, and serves the next call. So does that of a cancelled call.
+        LookupTimeoutError: The timeout has passed. Unless the loop has its own resolver, the lookup continues and
+            serves the next call, as it does after a cancellation.
         OSError: The name is unknown or invalid.
     """
     return [host] if is_ip_address(host) else addresses_in(await _address_info(host, port, timeout_seconds))
@@ -103,13 +104,16 @@ async def resolve_with_ports(host: str, port: int) -> list[tuple[str, int]]:
     return list(dict.fromkeys((address, entry[4][1]) for entry in entries for address in addresses_in([entry])))
 
 
-async def _address_info(host: str, port: int | None, timeout_seconds: float | None) -> Sequence[tuple[Any, ...]]:
+async def _address_info(host: str, port: int | None, timeout_seconds: float | None) -> Sequence[AddressInfo]:
     """Return the result of a shared lookup, or of the loop's ``getaddrinfo`` if the application has replaced that."""
     getaddrinfo = asyncio.get_running_loop().getaddrinfo
     if _is_standard(getaddrinfo):
         return await wait_for_lookup(look_up(host, port), timeout_seconds)
-    async with asyncio.timeout(timeout_seconds):
-        return await getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    try:
+        async with asyncio.timeout(timeout_seconds):
+            return await getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except TimeoutError as error:
+        raise LookupTimeoutError from error
 
 
 def _is_standard(method: object) -> bool:
@@ -133,7 +137,7 @@ def socket_address(ip_address: str, port: int) -> tuple[socket.AddressFamily, tu
     return socket.AF_INET6, (host, port, 0, int(zone) if zone.isdecimal() else socket.if_nametoindex(zone))
 
 
-async def wait_for_lookup(lookup: Lookup, timeout_seconds: float | None = None) -> list[Any]:
+async def wait_for_lookup(lookup: Lookup[Entry], timeout_seconds: float | None = None) -> list[Entry]:
     """Return the result of a lookup. Raises the same errors as :func:`resolve`."""
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()

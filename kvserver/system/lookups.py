@@ -4,6 +4,10 @@ A call to the system's resolver cannot be cancelled, and takes five seconds for 
 process runs at most one lookup per name and port, and every attempt waits for it until its own deadline. Each lookup
 has its own daemon thread: in a pool, hanging names would delay the others, and the process's exit.
 
+A slow lookup may only have lost a packet, so the next attempt repeats its query, once. The repeat counts only if it
+succeeds first; a failure of the first query ends the lookup. A name gets no further repeat until both queries have
+returned, so it never occupies more than two threads.
+
 A slow lookup often ends between two attempts, and an operation such as joining a cluster needs several connections in a
 row. Its result therefore stands in for the next lookup while that one is slow too. A responsive resolver always
 decides, and a slow one is followed one lookup later.
@@ -19,12 +23,20 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
-from typing import Any
+from typing import Any, Generic, TypeVar, overload
+
+Entry = TypeVar("Entry")
+
+AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, tuple[Any, ...]]
+"""An entry in the result of ``getaddrinfo``."""
 
 SLOW_SECONDS = 1.0
 """A lookup is slow if it takes this long (the resolver's shortest timeout), or outlasts the caller's timeout."""
+
+REPEAT_SECONDS = SLOW_SECONDS
+"""An attempt repeats the query of a lookup that has been running for this long."""
 
 GRACE_SECONDS = 0.25
 """How long an attempt waits for a fresh result if it could use that of a slow lookup."""
@@ -32,21 +44,27 @@ GRACE_SECONDS = 0.25
 RESULT_SECONDS_MAX = 60.0
 """How long a slow lookup's result is usable. This exceeds the backoffs between connection attempts."""
 
-Query = Callable[[str, int | None], Iterable[Any]]
+Query = Callable[[str, int | None], Iterable[Entry]]
 """A blocking call to the resolver, given a name and a port. An application's own resolver may depend on the port."""
 
 # It begins with the process ID, because uWSGI forks without running Python's hooks.
-_Key = tuple[int, Query, str, int | None]
+_Key = tuple[int, Query[Any], str, int | None]
 
-_running: dict[_Key, Lookup] = {}
-_succeeded: dict[_Key, Lookup] = {}
+_running: dict[_Key, Lookup[Any]] = {}
+_succeeded: dict[_Key, Lookup[Any]] = {}
+_repeat_claims: dict[_Key, object] = {}
+"""The names whose lookup was repeated, until both queries have returned. ``setdefault`` claims a name atomically."""
 
 if hasattr(os, "register_at_fork"):  # In a new PID namespace, a child can have its parent's process ID.
     os.register_at_fork(after_in_child=_running.clear)
+    os.register_at_fork(after_in_child=_repeat_claims.clear)
 
 
 class LookupTimeoutError(TimeoutError):
-    """An attempt has stopped waiting for a lookup, which continues."""
+    """An attempt has stopped waiting for a lookup."""
+
+    def __init__(self, message: str = "the DNS lookup timed out; check this machine's name servers") -> None:
+        super().__init__(message)
 
 
 def is_ip_address(host: str) -> bool:
@@ -62,7 +80,7 @@ def is_ip_address(host: str) -> bool:
     return True
 
 
-def _address_info(host: str, port: int | None) -> Iterable[Any]:
+def _address_info(host: str, port: int | None) -> Iterable[AddressInfo]:
     getaddrinfo = socket.getaddrinfo
     if _is_gevent_default(getaddrinfo):  # It would create a hub, only to call the original on yet another thread.
         getaddrinfo = sys.modules["gevent.monkey"].get_original("socket", "getaddrinfo")
@@ -79,7 +97,11 @@ def _is_gevent_default(getaddrinfo: object) -> bool:
     return is_patched and sys.modules["gevent"].config.resolver.__module__ == "gevent.resolver.thread"
 
 
-def look_up(name: str, port: int | None = None, query: Query = _address_info) -> Lookup:
+@overload
+def look_up(name: str, port: int | None = None) -> Lookup[AddressInfo]: ...
+@overload
+def look_up(name: str, port: int | None = None, *, query: Query[Entry]) -> Lookup[Entry]: ...
+def look_up(name: str, port: int | None = None, query: Query[Any] = _address_info) -> Lookup[Any]:
     """Return the running lookup of a name, after starting one if necessary. By default it calls ``getaddrinfo``.
 
     Raises:
@@ -89,11 +111,13 @@ def look_up(name: str, port: int | None = None, query: Query = _address_info) ->
         if ended.is_expired:
             _succeeded.pop(key, None)
     key = (os.getpid(), query, name, port)
-    new = Lookup(key)
+    new: Lookup[Any] = Lookup(key)
     try:
         lookup = _running.setdefault(key, new)
         if lookup is new:
             _start_os_thread(new.run)
+        else:
+            lookup.repeat_if_slow()
     except BaseException as error:
         if _running.get(key) is new:  # Otherwise all later attempts would wait for a lookup that never ends.
             _running.pop(key, None)
@@ -103,8 +127,8 @@ def look_up(name: str, port: int | None = None, query: Query = _address_info) ->
     return lookup
 
 
-class Lookup:
-    """One call to the resolver, shared by all threads and event loops of a process.
+class Lookup(Generic[Entry]):
+    """A query to the resolver and its possible repeat, shared by all threads and event loops of a process.
 
     An attempt waits up to :meth:`wait_seconds` for :meth:`notifying` to wake it, and then takes :meth:`result`.
     """
@@ -113,7 +137,10 @@ class Lookup:
         self._key = key
         self._started_at = time.monotonic()
         self._ended_at = self._started_at
-        self._outcome: list[Any] | Exception | None = None
+        self._outcome: list[Entry] | Exception | None = None
+        self._reported: list[list[Entry] | Exception] = []
+        """The queries' outcomes. Appending is atomic, so both threads agree on which one came first."""
+        self._returned_queries: set[str] = set()
         self._waiters: set[Callable[[], None]] = set()
 
     @property
@@ -124,11 +151,44 @@ class Lookup:
     def run(self) -> None:
         """Call the resolver, and wake the waiting attempts."""
         _, query, name, port = self._key
-        outcome: list[Any] | Exception
+        outcome: list[Entry] | Exception
         try:
             outcome = list(query(name, port))
         except Exception as error:
             outcome = error.with_traceback(None)
+        self._end(outcome)
+        self._note_return("first")
+
+    def repeat_if_slow(self) -> None:
+        """Start a second query if the first is overdue, unless the name has a repeat already."""
+        if time.monotonic() - self._started_at < REPEAT_SECONDS:
+            return
+        claim = object()
+        if _repeat_claims.setdefault(self._key, claim) is claim:
+            try:
+                _start_os_thread(self._repeat)
+            except RuntimeError:
+                # No thread is available, but the first query may still succeed.
+                self._note_return("repeat")
+
+    def _repeat(self) -> None:
+        _, query, name, port = self._key
+        # An overloaded name server may reject the repeat and still answer the first query, which reports any error.
+        with suppress(Exception):
+            self._end(list(query(name, port)))
+        self._note_return("repeat")
+
+    def _note_return(self, query: str) -> None:
+        self._returned_queries.add(query)
+        if self._returned_queries == {"first", "repeat"}:
+            _repeat_claims.pop(self._key, None)
+
+    def _end(self, outcome: list[Entry] | Exception) -> None:
+        """Publish an outcome, unless the other query has ended the lookup already."""
+        self._reported.append(outcome)
+        if self._reported[0] is not outcome:
+            return
+        if isinstance(outcome, Exception):
             _succeeded.pop(self._key, None)
         else:
             self._ended_at = time.monotonic()
@@ -153,7 +213,7 @@ class Lookup:
         """Return how long an attempt with this timeout should wait."""
         return timeout if self._slow_result(timeout) is None else min(timeout, GRACE_SECONDS)
 
-    def result(self, timeout: float) -> list[Any]:
+    def result(self, timeout: float) -> list[Entry]:
         """Return the result for an attempt with this timeout, without waiting.
 
         Raises:
@@ -162,12 +222,12 @@ class Lookup:
         """
         outcome = self._slow_result(timeout) if self._outcome is None else self._outcome
         if outcome is None:
-            raise LookupTimeoutError("the DNS lookup timed out; check this machine's name servers")
+            raise LookupTimeoutError
         if isinstance(outcome, Exception):
             raise copy(outcome)  # Each attempt needs its own traceback.
         return list(outcome)
 
-    def _slow_result(self, timeout: float) -> list[Any] | Exception | None:
+    def _slow_result(self, timeout: float) -> list[Entry] | Exception | None:
         previous = _succeeded.get(self._key)
         if previous is None or previous._ended_at - previous._started_at < min(timeout, SLOW_SECONDS):
             return None

@@ -81,7 +81,8 @@ class SlowDns:
 
 @pytest.fixture
 def dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[SlowDns]:
-    """Install a :class:`SlowDns`."""
+    """Install a :class:`SlowDns`. No lookup is repeated, so that the number of queries does not depend on timing."""
+    monkeypatch.setattr(lookups, "REPEAT_SECONDS", NEVER)
     resolver = SlowDns()
     monkeypatch.setattr(socket, "getaddrinfo", resolver.getaddrinfo)
     yield resolver
@@ -326,6 +327,13 @@ async def test_replaced_getaddrinfo_resolves_endpoints_and_health_checks(dns: Sl
                 assert await NetworkCheck(f"{scheme}://a.test:1", "", NEVER).verify()
             async with Client(f"a.test:{member.port}") as kv:
                 assert (await kv.get("k", timeout=SECONDS_MAX)).text == "a"
+
+
+@pytest.mark.asyncio
+async def test_timeout_of_a_loops_own_resolver_is_a_lookup_timeout() -> None:
+    loop = asyncio.get_running_loop()
+    with patch.object(loop, "getaddrinfo", lambda *arguments, **options: loop.create_future()):
+        await time_out()
 
 
 def test_uvloop_uses_the_shared_lookup(dns: SlowDns) -> None:
