@@ -86,6 +86,12 @@ class KvError(Exception):
         return self.with_traceback(None)
 
 
+class InternalError(KvError):
+    """A bug in the server has failed the request. The message reveals no internals."""
+
+    message = "kvserver: internal error, see the server's log"
+
+
 class ProtocolError(KvError):
     """Base class of the errors defined by the etcd protocol. Each subclass has a fixed code and message."""
 

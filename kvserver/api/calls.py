@@ -45,9 +45,6 @@ Completion = Callable[[Call, Result], None]
 HAS_LEADER = b"hasleader"
 VERSION = b"client-api-version"
 
-INTERNAL_ERROR_TEXT = "kvserver: internal error, see the server's log"
-"""The message a client gets for a server bug. It reveals no internals."""
-
 
 class NodeStatus(Protocol):
     """The part of the node that the pre-call checks need."""
@@ -120,7 +117,7 @@ def decode_error(error: DecodeError, *, streaming: bool = False) -> KvError:
 def internal_error(method: str) -> KvError:
     """Log the current exception and return the error to send to the client."""
     log.exception("%s failed", method)
-    return KvError(INTERNAL_ERROR_TEXT, Code.UNKNOWN)
+    return errors.InternalError()
 
 
 def completion_for(times: RequestTimes, name: str) -> Completion:

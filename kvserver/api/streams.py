@@ -25,7 +25,7 @@ from kvserver.api.calls import (
     metadata_error,
 )
 from kvserver.auth.policies import POLICIES, Policy
-from kvserver.errors import Code, DeadlineExceededError, KvError, NoLeaderError, PermissionDeniedError
+from kvserver.errors import Code, DeadlineExceededError, InternalError, KvError, NoLeaderError, PermissionDeniedError
 from kvserver.node.authorization import AuthEnabledDuringCallError, Authorizer, Caller
 from kvserver.response_budget import ResponseBudget
 from kvserver.wire.server import ServerStream, StreamFactory
@@ -151,7 +151,7 @@ class AnonymousCall:
 class AuthorizedCall(StreamCall):
     """Wraps a call that starts with authentication enabled: authorizes each message, in order, before delivery."""
 
-    __slots__ = ("_authorizing", "_call", "_caller", "_held", "_policy", "_request", "_users")
+    __slots__ = ("_authorizing", "_call", "_caller", "_held", "_is_processing", "_policy", "_request", "_users")
 
     def __init__(self, users: Authorizer, call: StreamCall) -> None:
         super().__init__(call.stream)
@@ -159,6 +159,7 @@ class AuthorizedCall(StreamCall):
         self._call = call
         self._policy = POLICIES.get(call.stream.head.path)
         self._authorizing = False
+        self._is_processing = False
         self._held: deque[bytes | None] = deque()
         """Messages received while another was being authorized. None marks the half-close."""
         self._caller: Caller | None = None
@@ -191,14 +192,25 @@ class AuthorizedCall(StreamCall):
         self._call.on_drained()
 
     def _process_held(self) -> None:
-        while self._held and not self._authorizing and not self.stream.closed:
-            message = self._held.popleft()
-            if message is None:
-                self._call.on_half_close()
-            elif self._policy is None:
-                self._call.reject(PermissionDeniedError())
-            else:
-                self._admit(message, self._policy)
+        # An authorization that completes immediately calls this method again. The running loop takes the next message,
+        # because one level of recursion per message would overflow the stack.
+        if self._is_processing:
+            return
+        self._is_processing = True
+        try:
+            while self._held and not self._authorizing and not self.stream.closed:
+                message = self._held.popleft()
+                if message is None:
+                    self._call.on_half_close()
+                elif self._policy is None:
+                    self._call.reject(PermissionDeniedError())
+                else:
+                    self._admit(message, self._policy)
+        except Exception:
+            # Held messages are processed inside the engine's turn, where an exception would stop the member.
+            self._call.end(internal_error(self.stream.head.path.decode()))
+        finally:
+            self._is_processing = False
 
     def _admit(self, message: bytes, policy: Policy) -> None:
         try:
@@ -217,7 +229,9 @@ class AuthorizedCall(StreamCall):
 
         def reject(error: KvError) -> None:
             self._authorizing = False
-            if not self.stream.closed:
+            if isinstance(error, InternalError):
+                self._call.end(error)
+            elif not self.stream.closed:
                 self._call.reject(error)
                 self._process_held()
 

@@ -27,6 +27,7 @@ from kvserver.mvcc.txn import Txn
 from kvserver.node.core import log_records
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.transport import Done, Result
+from kvserver.node.read_guard import serve_read
 
 
 class Caller:
@@ -275,13 +276,13 @@ class Authorizer:
                 reject(rejection)
                 return
 
-        def caught_up(error: KvError | None) -> None:
-            # A member that cannot catch up cannot tell whether its rejection is stale.
-            last = error or self._attempt(policy, head, certificate_name, request, proceed)
+        def caught_up() -> None:
+            last = self._attempt(policy, head, certificate_name, request, proceed)
             if last is not None:
                 reject(last)
 
-        self._engine.read(caught_up)
+        # A member that cannot catch up reports that error, because it cannot tell whether its rejection is stale.
+        self._engine.read(partial(serve_read, caught_up, reject))
 
     def _attempt(
         self,

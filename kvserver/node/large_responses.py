@@ -19,6 +19,7 @@ from kvserver.mvcc.response_size import response_size_bound, response_size_slice
 from kvserver.mvcc.txn import Operation
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.transport import Done, Result
+from kvserver.node.read_guard import serve_read
 from kvserver.proto.rpc_pb2 import RangeRequest
 from kvserver.response_budget import Charge, ResponseBudget
 
@@ -58,17 +59,17 @@ class LargeResponses:
         def attempted(result: Result) -> None:
             if isinstance(result, _NoRoomError):
                 charge.release()
-                without_room()
+                serve_read(without_room, done)
             else:
                 _finish(charge, done, result)
 
-        _start(lambda finished: self._engine.add_job(read(charge_part), finished), attempted)
+        serve_read(lambda: self._engine.add_job(read(charge_part), attempted), attempted)
 
     def range_when_admitted(self, request: RangeRequest, done: Done) -> None:
         """Read a range that does not fit the budget now."""
 
         def start(finished: Done) -> None:
-            self._engine.add_job(self._engine.machine.range_slices(request), finished)
+            serve_read(lambda: self._engine.add_job(self._engine.machine.range_slices(request), finished), finished)
 
         self.admit(request, start, done, in_slices=True)
 

@@ -41,6 +41,7 @@ from kvserver.node.core.response_headers import renewal_fields
 from kvserver.node.core.transport import Done, Result, whole
 from kvserver.node.large_responses import LargeResponses, Start
 from kvserver.node.lease_renewal import Leases
+from kvserver.node.read_guard import serve_read
 from kvserver.node.request_latency import RECENT_MAX, RequestTimes
 from kvserver.proto.healing_pb2 import ReportRequest, ResizeRequest
 from kvserver.proto.rpc_pb2 import (
@@ -239,7 +240,7 @@ class NodeService:
         if request.serializable or self._engine.reads_are_local:
             self._range_now(request, done)
         else:
-            self._engine.read(lambda error: done(error) if error is not None else self._range_now(request, done))
+            self._engine.read(partial(serve_read, partial(self._range_now, request, done), done))
 
     def _range_now(self, request: RangeRequest, done: Done) -> None:
         store = self._store
@@ -338,7 +339,7 @@ class NodeService:
         """Run a txn. A read-only txn bypasses the log."""
         if txn.is_read_only:
             caller = current_caller.get()
-            self._engine.read(lambda error: done(error) if error is not None else self._read_txn(caller, txn, done))
+            self._engine.read(partial(serve_read, partial(self._read_txn, caller, txn, done), done))
         elif txn.has_ranges and may_return_many(txn):
             # Once the txn is in the log, its response can no longer wait or be rejected.
             start = _as_caller(partial(self._write_txn, raw, txn))
@@ -378,10 +379,13 @@ class NodeService:
             admit()
 
     def _read_txn_in_slices(self, caller: Caller | None, txn: Txn, done: Done) -> None:
-        steps = self._machine.read_txn_slices(txn)
-        if self.users.enabled and txn.is_long:
-            steps = self.users.authorized_slices(caller, txn, steps)
-        self._engine.add_job(steps, done)
+        def start() -> None:
+            steps = self._machine.read_txn_slices(txn)
+            if self.users.enabled and txn.is_long:
+                steps = self.users.authorized_slices(caller, txn, steps)
+            self._engine.add_job(steps, done)
+
+        serve_read(start, done)
 
     def compact(self, raw: bytes, request: CompactionRequest, done: Done) -> None:
         """Compact the history. A physical compaction responds after the old revisions are removed."""
@@ -607,17 +611,14 @@ class NodeService:
     def member_list(self, request: MemberListRequest, done: Done) -> None:
         """List the members."""
 
-        def answer(error: KvError | None) -> None:
-            if error is not None:
-                done(error)
-                return
+        def answer() -> None:
             members = [member.message() for member in self._machine.membership.members()]
             done(MemberListResponse(header=self._cluster_header(), members=members).SerializeToString())
 
         if request.linearizable:
-            self._engine.read(answer)
+            self._engine.read(partial(serve_read, answer, done))
         else:
-            answer(None)
+            answer()
 
     def member_add(self, request: MemberAddRequest, done: Done, timeout_seconds: float | None = None) -> None:
         """Add a member, which then joins by starting with these peer URLs."""
@@ -762,7 +763,7 @@ class NodeService:
 
     def read_auth(self, done: Callable[[AuthStore | KvError], None]) -> None:
         """Read the users and roles linearizably."""
-        self._engine.read(lambda error: done(self._machine.auth if error is None else error))
+        self._engine.read(partial(serve_read, lambda: done(self._machine.auth), done))
 
     def _auth_changed(self) -> None:
         """Handle a change to users or roles, before the next entry is applied."""

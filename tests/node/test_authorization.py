@@ -55,7 +55,7 @@ class Client:
 
     def open(self, name: str) -> tuple[FakeStream, Any]:
         """Begin a streaming call."""
-        path = f"/etcdserverpb.{name}".encode()
+        path = (name if name.startswith("/") else f"/etcdserverpb.{name}").encode()
         stream = FakeStream(FakeHead(self._metadata, path=path))
         stream.conn = self._conn
         return stream, cast("StreamMethod", self._methods[path]).factory(cast("Any", stream))

@@ -179,4 +179,4 @@ def _isolated(steps: Generator[None, None, SerializedResponse]) -> Generator[Non
         raise
     except Exception:
         log.exception("a long read failed")
-        raise KvError("kvserver: internal error, see the server's log") from None
+        raise errors.InternalError from None
