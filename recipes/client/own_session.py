@@ -3,7 +3,7 @@
 To the holder it is an ordinary session that ends on release. The lease is reused only if it certainly has no keys: the
 holder's keys were confirmed deleted, and the program never read the lease ID, which it needs to attach a key.
 
-Only locks use it. It is in this package because it moves a lease into and out of a session's private state.
+Only locks use this module. It belongs to the client package because it changes a session's private state.
 """
 
 from __future__ import annotations
@@ -52,12 +52,15 @@ class RecyclingSession:
         unnamed_leases.add(self.session._lease_id)
 
     def pass_on(self) -> bool:
-        """End the session, whose keys are gone, and recycle its lease. Return False if it must be closed instead."""
+        """End the session and keep its lease for reuse. The session's keys must already be deleted.
+
+        Return False if the lease cannot be reused. The caller must then close the session.
+        """
         session = self.session
         keeper = session._keeper
         if keeper is None or keeper.lease_id not in unnamed_leases or session.state is not SessionState.CONNECTED:
             return False
-        # Later callers get an ID that no server knows, so they cannot touch the next holder's lease.
+        # Code that still uses this session gets an ID that no server knows, so it cannot affect the lease's next user.
         session._lease_id = new_lease_id()
         spares = session.client._core.spare_leases()
         # Check again: another thread may have read the lease ID in between.
@@ -73,4 +76,5 @@ class RecyclingSession:
         return True
 
 
-OwnSession = RecyclingSession  # Its name up to 0.10.0.
+# Releases up to 0.10.0 used this name for the class.
+OwnSession = RecyclingSession

@@ -1,15 +1,19 @@
-"""One attempt at a job, a message or a cron run, from its slot to its settlement, for async and plain functions. ::
+"""One attempt at a job, a message or a cron run, with an async or a plain function as its handler.
+
+An attempt takes a *slot*, one unit of the handler's concurrency limit. It calls the function, and then *settles* the
+item, which means that it stores the success or the failure::
 
     start --> _prepare (only if it needs a request) --> _call --> _end --> _settle --> the slot is free
                                                           |         |
                      on a task, or on a pooled thread ----+         +--> _ack_later: a success needs no request yet
 
-:meth:`Attempt.stop` sets the one stop signal. After it the function never begins, and waits for its locks end. An async
-function is cancelled. A plain one cannot be, so it keeps its slot until it returns, unless it outlives its timeout or
-its service's drain period. An attempt that began is counted, however it ends.
+:meth:`Attempt.stop` sets the attempt's stop signal. A function that has not begun is then never called, and a function
+that is waiting for a lock stops waiting. An async function is cancelled. A plain function cannot be cancelled, so it
+keeps its slot until it returns, unless it outlives its timeout or its service's drain period. Once the function has
+begun, the attempt is counted, however it ends.
 
-These are callbacks instead of one coroutine, so that a plain function that succeeds needs no task. Hot path: the
-``tasks`` benchmark covers it.
+The steps are callbacks instead of one coroutine, so that a plain function that succeeds needs no asyncio task. This is
+a hot path, which the ``tasks`` benchmark covers.
 """
 
 from __future__ import annotations
@@ -53,15 +57,15 @@ T = TypeVar("T")
 
 
 class Claim(HeldRight, Protocol):
-    """What an attempt holds; see :class:`recipes.locks.fencing.Held`."""
+    """An attempt's exclusive right to process its item. See :class:`recipes.locks.fencing.Held`."""
 
     _given_up: bool
 
     def check(self) -> None:
-        """Raise ``SessionLostError`` if it was lost."""
+        """Raise ``SessionLostError`` if the claim was lost."""
 
     def lost_error(self) -> SessionLostError:
-        """Return that error."""
+        """Return the error that reports the loss of the claim."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +76,10 @@ class Handler(Generic[T]):
         function: Takes one item. It runs on the event loop, unless it is an
             :class:`~recipes._core.blocking.threads.OnThread`.
         timeout: Seconds per attempt, or None for no limit.
-        prepare: Returns what has to be awaited before the function, or None. If that gives False, the function is
-            skipped, and an item that it has not settled is acknowledged.
-        on_error: Gets a failure first, and may settle the item. Returns whether that needs no further report.
+        prepare: Takes the item, and returns an async step to run before the function, or None. If the step returns
+            False, the function is skipped, and the item is acknowledged unless the step has settled it.
+        on_error: Called with a failure before it is logged. Returns True if it has settled the item itself, in which
+            case the failure is not logged.
     """
 
     function: Callable[[T], object]
@@ -94,14 +99,17 @@ class Attempt(Generic[T]):
     Args:
         runner: The loop that owns the slot.
         handler: The function.
-        item: Its argument.
+        item: The function's argument.
         held: The claim. Losing it stops the attempt.
-        suspicion: What the job's earlier crashes imply.
-        steps: Requests that come before the function, like the result of :attr:`Handler.prepare`.
+        suspicion: How strongly the item is suspected of having crashed earlier workers.
+        steps: Async steps to run before the function. See :attr:`Handler.prepare`.
     """
 
     trace: AttemptTrace
-    """Its span and log fields, which the subclass provides. A success reads them only if telemetry is configured."""
+    """The attempt's tracing span and log fields, which the subclass provides.
+
+    A successful attempt reads this attribute only if telemetry is configured.
+    """
 
     def __init__(
         self,
@@ -123,12 +131,14 @@ class Attempt(Generic[T]):
         self._steps = steps
         self._signal = StopSignal()
         self._context = runner.context.copy()
-        self._task: asyncio.Task[None] | None = None  # prepares, calls an async function, or settles
+        self._task: asyncio.Task[None] | None = None
+        """The task of the current step: preparing, calling an async function, or settling the item."""
         self._thread: ThreadCall[object] | None = None
         self._clean_ups: list[Callable[[], object]] = []
         self._follower: Attempt[T] | None = None
         self._began_at = 0.0
-        self._returned_at = 0.0  # on its thread, whose hand-offs say nothing about the next job
+        self._returned_at = 0.0
+        """When a plain function returned. Its thread records this, so that the duration excludes the thread switch."""
         self._is_traced = False
         self._has_ended = False
         if held is not None:
@@ -138,10 +148,10 @@ class Attempt(Generic[T]):
     def _logger(self) -> logging.Logger:
         return for_recipe(logger, self._runner.recipe)
 
-    # from the slot to the function
+    # starting the attempt
 
     def start(self) -> None:
-        """Begin in a slot."""
+        """Start the attempt. The caller has reserved a slot for it."""
         if has_provider():
             self._context.run(self._begin_trace)
         if self._steps:
@@ -183,14 +193,17 @@ class Attempt(Generic[T]):
         self._after(seconds, self._time_out)
 
     def _begin(self) -> None:
-        """Pass the point after which the attempt counts. Reading ``lost`` also checks the lease's deadline."""
+        """Check that the attempt is not stopped and still has its claim, and mark it as begun, so that it counts.
+
+        Checking the claim also compares the clock with the lease's deadline.
+        """
         self._signal.check()
         if self._held is not None:
             self._held.check()
         self._signal.has_begun = True
         self._began_at = now()
 
-    # an async function
+    # calling an async function
 
     async def _call_async(self, function: Callable[..., object], *args: object) -> None:
         current_stop.set(self._signal)
@@ -205,7 +218,9 @@ class Attempt(Generic[T]):
     def _run_on_loop(self, work: Coroutine[Any, Any, None]) -> None:
         loop = self._runner.loop
         factory = loop.get_task_factory()
-        if factory is not None and _is_eager(factory):  # it would enter the context again, which breaks the whole loop
+        # An eager task factory would start the task immediately, in a context that may already be entered. That error
+        # breaks the whole event loop, so such a factory is bypassed.
+        if factory is not None and _is_eager(factory):
             self._task = asyncio.Task(work, loop=loop, name="recipes-job", context=self._context)
         else:
             self._task = loop.create_task(work, name="recipes-job", context=self._context)
@@ -217,7 +232,11 @@ class Attempt(Generic[T]):
             self._task = None
 
     def _task_ended(self, task: asyncio.Task[None]) -> None:
-        """End the settlement, or an attempt whose task was cancelled before it began or was hit by Ctrl-C."""
+        """Free the slot when the task that settles the item is done.
+
+        The task of an earlier step gets here only if it was cancelled before it began, or was interrupted by Ctrl-C.
+        The attempt then ends as in a drain.
+        """
         error = None if task.cancelled() else task.exception()
         if not self._has_ended:
             self._signal.set(StopReason.DRAIN)
@@ -228,7 +247,7 @@ class Attempt(Generic[T]):
         if isinstance(error, Exception):
             raise error
 
-    # a plain function
+    # calling a plain function
 
     @property
     def is_on_thread(self) -> bool:
@@ -252,19 +271,23 @@ class Attempt(Generic[T]):
         return result
 
     def _leave_thread(self) -> None:
-        """Report to the loop, and go on with the next prefetched item without waiting for it."""
+        """Notify the event loop, and start the next prefetched item from this thread without waiting for the loop."""
         follower = self._follower
         if follower is not None and has_provider():
-            follower._begin_trace(has_span=False)  # a span needs the loop, and tracing may have just been configured
+            # Tracing may have been configured only just now. A span can start only on the event loop, so the next
+            # attempt runs without one.
+            follower._begin_trace(has_span=False)
         self._runner.post(self._thread_ended, is_urgent=follower is None)
         if follower is not None:
-            follower._context.copy().run(follower._call_on_thread)  # the loop may enter the original
+            # A context can be entered by only one thread at a time, and the event loop may enter the original.
+            follower._context.copy().run(follower._call_on_thread)
 
     def _thread_ended(self) -> None:
         if (follower := self._follower) is not None:
             self._follower = None
             follower._watch_thread()
-        if self._thread is None:  # abandoned, or posted again after an interrupt
+        # The attempt has no thread any more if it was abandoned, or if an interrupt made this callback run twice.
+        if self._thread is None:
             self._returned_late()
             return
         try:
@@ -272,7 +295,8 @@ class Attempt(Generic[T]):
         except Exception as error:
             self._end(error)
             return
-        if inspect.iscoroutine(result):  # from a lambda or a plain wrapper; it belongs on the loop
+        # A lambda or a plain wrapper around an async function returns a coroutine, which has to run on the event loop.
+        if inspect.iscoroutine(result):
             self._run_on_loop(self._call_async(lambda: result))
         else:
             self._end(None)
@@ -284,7 +308,7 @@ class Attempt(Generic[T]):
         self._runner.activity.end()
         return call
 
-    # a long call
+    # reporting long-running calls
 
     @property
     def running_since(self) -> float | None:
@@ -302,16 +326,21 @@ class Attempt(Generic[T]):
         """React to a function that has run for ``seconds``, and will be overdue after ``allowed_seconds`` in total."""
 
     def way_out(self) -> str:
-        """Say how an operator gets past this call."""
+        """Return advice for an operator on how to end this call if it hangs."""
         return "restart the process"
 
     # stopping
 
     def stop(self, reason: StopReason) -> None:
-        """Set the stop signal. At the end of a drain, a settlement that takes long continues in the background."""
+        """Set the stop signal, and cancel an async function.
+
+        If a drain ends while the item is being settled, the attempt stops waiting, and the write continues in the
+        background.
+        """
         if self._has_ended:
             if reason is StopReason.DRAIN and self._task is not None:
-                self._runner.loop.call_soon(self._task.cancel)  # after its first step
+                # The cancellation is deferred, because a task that is cancelled before it starts would settle nothing.
+                self._runner.loop.call_soon(self._task.cancel)
             return
         self._signal.set(reason)
         function = self._handler.function
@@ -330,7 +359,8 @@ class Attempt(Generic[T]):
             self._logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
 
     def _claim_lost(self) -> None:
-        if self._held is not None and not self._held._given_up:  # settling a job sets ``lost`` too
+        # Settling a job gives up its claim, which also sets `lost`. That is no reason to stop the attempt.
+        if self._held is not None and not self._held._given_up:
             self.stop(StopReason.LOST)
 
     def _time_out(self) -> None:
@@ -362,7 +392,7 @@ class Attempt(Generic[T]):
     def _after(self, seconds: float, callback: Callable[[], None]) -> None:
         self._clean_ups.append(self._runner.loop.call_later(seconds, callback, context=self._context).cancel)
 
-    # from the function to the free slot
+    # settling the item and freeing the slot
 
     def _end(self, error: BaseException | None) -> None:
         """Settle the item with the function's outcome, once."""
@@ -384,10 +414,14 @@ class Attempt(Generic[T]):
             self._run_on_loop(self._conclude(failure))
 
     def _failure(self, error: BaseException | None) -> BaseException | None:
-        """Return what the item is settled with: None for a success, and a cancellation if it does not count."""
+        """Return the failure to record for the item, or None for a success.
+
+        ``CancelledError`` means that the function never began, so the attempt does not count.
+        """
         if self._signal.reason is StopReason.TIMEOUT:
             failure = self._timeout_error()
-            failure.__cause__ = error if error is not None and error.__traceback__ else None  # shows where it hung
+            # The traceback of the cause shows where the function was stuck.
+            failure.__cause__ = error if error is not None and error.__traceback__ else None
             return failure
         if error is not None and not isinstance(error, asyncio.CancelledError | AttemptStoppedError):
             return error
@@ -397,7 +431,9 @@ class Attempt(Generic[T]):
             return None
         is_own_doing = self._signal.reason is None and not self._runner.is_stopping()
         if is_own_doing and isinstance(error, asyncio.CancelledError):
-            failure = self_cancellation_error()  # a release would repeat the job forever
+            # The handler raised CancelledError although nothing stopped it. That counts as a failure, because merely
+            # releasing the job would repeat it forever.
+            failure = self_cancellation_error()
             failure.__cause__ = error
             return failure
         return AttemptStoppedError(StopReason.DRAIN) if self._signal.has_begun else asyncio.CancelledError()
@@ -420,7 +456,10 @@ class Attempt(Generic[T]):
             self.trace.failed(asyncio.CancelledError())
 
     async def _recover_or_report(self, error: Exception) -> bool:
-        """Return whether ``on_error`` has settled the item. If not, log the failure now: settling may take long."""
+        """Pass a failure to ``on_error``, and return whether that has settled the item.
+
+        Otherwise the failure is logged immediately, because settling the item may take a long time.
+        """
         is_recovered = False
         try:
             if self._handler.on_error is not None:
@@ -461,21 +500,24 @@ class Attempt(Generic[T]):
             self.trace.end()
         self._runner.lane.ended(self)
 
-    # what each recipe provides
+    # hooks for each recipe's subclass
 
     def _holds(self) -> Iterable[HeldRight]:
-        """Return the rights under which the function runs."""
+        """Return the claims that must stay held while the function is running."""
         return () if self._held is None else (self._held,)
 
     def _returned_late(self) -> None:
         """React to the end of an abandoned function. This may be called more than once."""
 
     def _ack_later(self) -> bool:
-        """Acknowledge a success without a request of its own, and return whether that was possible."""
+        """Queue the acknowledgement of a success for a later, shared request. Return False if that is not possible."""
         return False
 
     async def _settle(self, failure: BaseException | None) -> None:
-        """Acknowledge the item, or count a failure. ``AttemptStoppedError`` needs no backoff; see :meth:`_failure`."""
+        """Acknowledge the item, or record the failure that :meth:`_failure` has returned.
+
+        ``AttemptStoppedError`` means that the attempt was stopped, as by a drain, so its retry needs no backoff.
+        """
         raise NotImplementedError
 
     def __str__(self) -> str:
@@ -484,6 +526,7 @@ class Attempt(Generic[T]):
 
 
 def _is_eager(factory: object) -> bool:
-    """Return whether this is one of asyncio's eager task factories. They are closures of the same code."""
-    eager = getattr(asyncio, "eager_task_factory", None)  # since Python 3.12
+    """Return whether this is one of asyncio's eager task factories, all of which share one code object."""
+    # Eager task factories exist since Python 3.12.
+    eager = getattr(asyncio, "eager_task_factory", None)
     return eager is not None and getattr(factory, "__code__", None) is eager.__code__

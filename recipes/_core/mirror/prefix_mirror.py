@@ -4,10 +4,11 @@
 from an event or from the diff of two listings. The mirror stays readable while the cluster is unreachable;
 ``stale_seconds`` is the time since it lost contact, and a view that stays stale reports a problem.
 
-After a reconnect the mirror keeps its watch, and is verified against the store
-(:mod:`recipes._core.mirror.mirror_proof`). It relists and reports the diff if that leaves a doubt, after a compaction
-of events it needs, after the store is replaced, and in a forked child. A slow response alone causes neither, since that
-would add to the load of a busy server. If the cluster is unreachable at startup, it can start from a cache file
+After a reconnect, the mirror keeps its watch and is verified against the store
+(:mod:`recipes._core.mirror.mirror_proof`). If that does not confirm its state, the mirror *relists*: it reads all keys
+again and reports the differences. It also relists after a compaction of events that it needs, after the store is
+replaced, and in a forked child. A slow response causes neither a verification nor a relist, since both would add to the
+load of a busy server. If the cluster is unreachable at startup, the mirror can start from a cache file
 (:mod:`recipes._core.mirror.file_cache`).
 
 This module does not interpret values. It holds them all in memory, so :mod:`recipes._tools.inventory.live_catalog`,
@@ -51,13 +52,13 @@ RECHECK_SECONDS_MAX = 5.0
 """Maximum jitter before the verification after a reconnect, to avoid a thundering herd."""
 
 RELIST_SECONDS_MAX = 1.0
-"""Maximum jitter before relisting after the store was replaced, for the same reason."""
+"""Maximum jitter before relisting after the store was replaced, to avoid a thundering herd."""
 
 REJECTED_RECHECK_SECONDS_MAX = 30.0
-"""The longest backoff after the cluster has rejected a verification, although it keeps the watch running."""
+"""The maximum backoff between verifications that the cluster rejects while the watch is still running."""
 
 STALE_PROBLEM_SECONDS = 10.0
-"""A view that cannot resume for this long has a problem. A failover, an election or a restart takes less."""
+"""A view reports a problem after being stale for this long. A failover, an election or a restart takes less time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,13 +88,13 @@ class Mirror(WatchSink):
             that is empty. Must not block.
         on_failed: Called when the mirror stops because the server rejected a request.
         on_watching: Called whenever a watch has started after a listing.
-        subject: What a long-lived view calls itself in messages. After any rejection, it then reports a problem,
-            and relists with backoff. Without a subject, the mirror stays stopped.
+        subject: The name of a long-lived view in messages. If the server rejects a request, a mirror with a subject
+            reports a problem and relists with backoff, while a mirror without one stops.
         single: Mirror one key, not a prefix.
         resumes: Whether to resume watching in a forked child.
-        reported_as: The view's kind and name in the staleness metric. With a subject, lasting staleness is then also a
-            problem. Defaults to reporting neither.
-        recipe: The recipe whose logger gets the records.
+        reported_as: The view's kind and name in the staleness metric. If ``subject`` is also given, a view that stays
+            stale reports a problem. By default, staleness is not reported.
+        recipe: The recipe whose logger the mirror uses.
     """
 
     def __init__(
@@ -133,14 +134,17 @@ class Mirror(WatchSink):
     def reset(self) -> None:
         """Forget the state of a closed mirror, so that it can be started again."""
         self._subscription: Subscription | None = None
-        self._watches: WatchHub | None = None  # A service's client gets another hub once this one is closed.
+        # The mirror remembers its watch hub in order to notice that the client was closed. Asking the client would not
+        # show that, because a service's client replaces a closed hub.
+        self._watches: WatchHub | None = None
         self._relisting: asyncio.Task[None] | None = None
         self._rechecking: asyncio.Task[None] | None = None
         self._closed = False
         self._stale_since: float | None = None
         self._stale_timer: asyncio.TimerHandle | None = None
         self._comparison_timer: asyncio.TimerHandle | None = None
-        self._listed_on: object = None  # the connection of the last listing, until its watch starts
+        # The connection that served the last listing. If the watch starts on another one, the mirror is verified.
+        self._listed_on: object = None
         self._proof = MirrorProof(self._key, self._end, 0)
         self._missed_through = 0
         self._was_current_at_fork = False
@@ -160,7 +164,8 @@ class Mirror(WatchSink):
         """Schedule a resync in a forked child; the inherited watch belongs to the parent."""
         keep((self._subscription, self._relisting, self._rechecking, self._listed_on, self._watches))
         self._subscription = None
-        self._watches = None  # The parent's hub may have been closed with its event loop.
+        # The parent's watch hub may have been closed with its event loop, which must not stop the child's mirror.
+        self._watches = None
         self._relisting = None
         self._rechecking = None
         self._stale_timer = None
@@ -189,7 +194,7 @@ class Mirror(WatchSink):
         return self._published_revision
 
     def publish_revision(self) -> None:
-        """Advance :attr:`published_revision`. An ``on_change`` that calls the application does this first."""
+        """Advance :attr:`published_revision`. ``on_change`` calls this before it runs the application's callbacks."""
         self._published_revision = self.revision
 
     @property
@@ -206,7 +211,8 @@ class Mirror(WatchSink):
     def was_missed(self, change: Change) -> bool:
         """Return whether a change that is being reported happened while the mirror was cut off.
 
-        A stall that breaks no connection shows in an unanswered ping, or in the renewals of the client's leases.
+        The mirror also counts as cut off if its connection stalled without breaking. An unanswered ping or a delayed
+        lease renewal reveals such a stall.
         """
         core = self._client._core
         was_stalled = core.watches.was_silent() or any(hub.was_stalled() for hub in core.keepalive_hubs())
@@ -263,7 +269,7 @@ class Mirror(WatchSink):
         self._report_metric()
 
     def start_after_rejection(self, error: ClientError) -> None:
-        """Start empty after :meth:`start` has raised, and retry the listing. Only for a mirror with a subject."""
+        """Start with no keys after :meth:`start` has raised, and retry the listing. Requires a ``subject``."""
         self._started = True
         self._stale_since = now()
         self._watches = self._client._core.watches
@@ -310,7 +316,8 @@ class Mirror(WatchSink):
     async def _list_and_take(self) -> bool:
         """Relist, apply the listing and return True, unless newer events arrived in the meantime.
 
-        Listings are linearizable, so one that is older than the revision known at its start comes from another store.
+        Listings are linearizable. If a listing is older than the revision that the mirror had before requesting it, the
+        store must have been replaced or restored.
         """
         known = self.revision
         state, revision = await self._list()
@@ -336,7 +343,8 @@ class Mirror(WatchSink):
         changes = [Change(key, old[key], None, revision) for key in old if key not in state]
         for key, new in state.items():
             before = old.get(key)
-            if before != new:  # compare whole records: revisions are meaningless if the store was replaced
+            # Whole records are compared, because a replaced store can have different values at the same revision.
+            if before != new:
                 changes.append(Change(key, before, new, revision))
         changes += self._interrupted(changes, state, revision)
         self._unreported = [change.key for change in changes]
@@ -364,7 +372,7 @@ class Mirror(WatchSink):
         reported = {change.key for change in changes}
         return [Change(key, None, state.get(key), revision) for key in self._unreported if key not in reported]
 
-    # WatchSink
+    # The watch calls the `on_` methods below, which implement WatchSink.
 
     def on_started(self, revision: int) -> None:
         self._end_outage()
@@ -381,8 +389,10 @@ class Mirror(WatchSink):
         self._recheck_soon()
 
     def on_silence_ended(self) -> None:
-        self._mark_current()  # The same server has kept the watch, so there is no new doubt.
-        self._start_recheck()  # A full comparison may have become due meanwhile.
+        # The watch has stayed on the same server, so the silence itself requires no verification.
+        self._mark_current()
+        # A full comparison with the store may have become due during the silence.
+        self._start_recheck()
 
     def _end_outage(self) -> None:
         if self._stale_since is not None and self._subscription is not None:
@@ -423,7 +433,10 @@ class Mirror(WatchSink):
             self._rechecking = start_detached(self._recheck())
 
     def _schedule_comparison(self) -> None:
-        """Schedule the full comparison that follows a quick check. Further reconnects do not postpone it."""
+        """Schedule a comparison of all keys, after a verification that checked only some of them.
+
+        Further reconnects do not postpone the comparison.
+        """
         if self._comparison_timer is None:
             delay = self._client._core.verifier.reserve_comparison(len(self.state))
             self._comparison_timer = start_later(delay, self._compare_whole)
@@ -431,7 +444,8 @@ class Mirror(WatchSink):
     def _compare_whole(self) -> None:
         self._comparison_timer = None
         self._proof.doubt_everything()
-        if self._stale_since is None:  # Otherwise the end of the outage starts it.
+        # During an outage, the comparison waits until the watch has resumed.
+        if self._stale_since is None:
             self._start_recheck()
 
     def _cancel_comparison(self) -> None:
@@ -459,7 +473,7 @@ class Mirror(WatchSink):
                 await (retry if is_transient(error) else rejections).backoff(error)
 
     def _needs_proof(self) -> bool:
-        """Return whether to verify. A mirror whose watch has ended either relists anyway or has stopped."""
+        """Return whether the mirror has to be verified. After its watch has ended, it relists or stops instead."""
         return self._proof.is_needed and self._subscription is not None and not self._subscription.closed
 
     async def _verify(self) -> bool:
@@ -467,7 +481,8 @@ class Mirror(WatchSink):
         try:
             return await self._client._core.verifier.verify(self._plan_proof, random.random() * RECHECK_SECONDS_MAX)
         except ClientError as error:
-            if is_transient(error) and error.message != NO_SPACE_TEXT:  # A full store may serve ranges but no txns.
+            # A full store may reject the verifying txn but still serve ranges, so that error leads to a relist.
+            if is_transient(error) and error.message != NO_SPACE_TEXT:
                 raise
             if isinstance(error, CompactedError) and self._proof.uses_old_revisions:
                 self._proof.uses_old_revisions = False
@@ -488,12 +503,14 @@ class Mirror(WatchSink):
         try:
             await self._list_and_take()
         finally:
-            subscription.resume()  # unless the listing has replaced it
+            # This has no effect if the listing was applied, because that closes this watch and starts a new one.
+            subscription.resume()
 
     def on_interrupted(self) -> None:
         if self._stale_since is None:
             self._stale_since = now() - self._client._core.watches.silent_seconds
-        if self._subscription is not None:  # otherwise this is a forked child, which has no loop yet
+        # A newly forked child has no watch, and no event loop yet on which to start the timer.
+        if self._subscription is not None:
             self._start_stale_timer()
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
@@ -528,7 +545,8 @@ class Mirror(WatchSink):
         self._end_with(error)
 
     def _end_with(self, error: ClientError) -> None:
-        self._cancel_stale_timer()  # the cluster has responded, and its error is reported instead
+        # The cluster has responded, so its error is reported instead of the view's staleness.
+        self._cancel_stale_timer()
         if self._rejected is not None and not self._is_client_closed:
             self.relist(self._rejected.report(error, self._key, self._end))
         if self._on_failed is not None:
@@ -538,7 +556,10 @@ class Mirror(WatchSink):
 
     @property
     def end_level(self) -> int:
-        """The log level for a stopped mirror: DEBUG if the client was closed, or if a problem already says it."""
+        """The level at which to log that the mirror has stopped.
+
+        It is DEBUG if the client was closed or the cause is already reported as a problem, and ERROR otherwise.
+        """
         return logging.DEBUG if self._reports_rejection or self._client._core.watches.closed else logging.ERROR
 
     @property

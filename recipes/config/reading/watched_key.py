@@ -28,7 +28,7 @@ logger = get_logger("recipes.config.follower")
 
 
 class _DocumentMirror(Mirror):
-    """A mirror that also reports a listing after its watch failed, and a store that was wiped or restored."""
+    """A mirror that reports every relist after a failed watch as a change, and detects a wiped or restored store."""
 
     def __init__(self, client: Client, key: bytes, on_replaced: Callable[[], None], **options: Any) -> None:
         super().__init__(client, key, **options)
@@ -43,7 +43,7 @@ class _DocumentMirror(Mirror):
         failure, self._failure = self._failure, None
         is_replaced = isinstance(failure, StoreReplacedError) or revision < self.revision
         # A listing does not show changes that were undone while the watch was down, so it always counts as a change.
-        # So does the first one after a start in an outage, because the history has become readable.
+        # The first listing after starting during an outage counts too, because the history can now be read.
         was_down = failure is not None or not self.revision
         super().apply_listing(state, revision, first=first or was_down)
         if is_replaced:
@@ -56,10 +56,11 @@ class WatchedKey:
     Args:
         client: The client.
         key: The configuration key.
-        is_tree: Whether it has one key per field.
+        is_tree: Whether the configuration is stored as one key per field.
         on_change: Called after the document or the rollout has changed, or may have changed and changed back.
         on_watching: Called whenever the document's watch has started.
-        on_emptied: Called if the keys next to the document may have been lost.
+        on_emptied: Called when the document is deleted or the store is replaced. Related keys, such as the schema, may
+            then be gone too.
     """
 
     def __init__(
@@ -105,7 +106,7 @@ class WatchedKey:
 
     @property
     def is_consistent(self) -> bool:
-        """False while the document may be older than the end of a rollout."""
+        """Whether the state may be applied. It is False while the document is read again after a rollout has ended."""
         return self._catching_up is None
 
     @property
@@ -119,7 +120,7 @@ class WatchedKey:
         return max(self.document.stale_seconds, self.rollout.stale_seconds)
 
     def raw_in(self, state: State) -> tuple[Raw, int]:
-        """Return the document among some records, and its version."""
+        """Extract the document and its version from mirrored or cached records."""
         if not self._is_tree:
             item = state.get(self.prefix)
             return ({}, 0) if item is None else ({b"": item.value}, item.mod_revision)
@@ -208,7 +209,9 @@ class WatchedKey:
             except ClientError as error:
                 await retry.backoff(error)
             else:
-                if self.rollout.revision > self.document.revision:  # the store was replaced
+                # A fresh read can be older than the rollout's mirror only if the store was replaced. Wait for that
+                # mirror to notice.
+                if self.rollout.revision > self.document.revision:
                     await retry.backoff()
         self._catching_up = None
         self._on_change()
@@ -225,7 +228,8 @@ class WatchedKey:
         self._on_change()
 
     def _on_failed(self, error: ClientError) -> None:
-        level = min(self.document.end_level, self.rollout.end_level)  # Either may be the first to report a problem.
+        # Either mirror may already have reported the failure as a problem, in which case a debug record is enough.
+        level = min(self.document.end_level, self.rollout.end_level)
         logger.log(level, "configuration %s stopped reloading: %s", self._key, error)
 
 

@@ -1,11 +1,13 @@
-"""Commits a shard's record, together with its dead letters.
+"""Commits the record of a shard's progress, together with the shard's new dead letters.
 
 A commit is conditional on the claim and on the previous record, so a member that was paused cannot roll back progress.
 One txn is in flight at a time, and covers everything processed since the previous one.
 
-A commit that a full store rejects is repeated with less: without tracebacks, with short error texts, without its dead
-letters, without the due times and the progress within batches, and then without the attempt counts. A postponed
-letter's message stays pending meanwhile.
+If a full store rejects a commit, the commit is retried with less and less data. It first drops tracebacks, then
+shortens error texts, and then postpones its dead letters, whose messages stay pending. After that it omits the retry
+times and the progress within batches, and finally the attempt counts.
+
+A topic's *floor* is the offset up to which retention has deleted its messages.
 """
 
 from __future__ import annotations
@@ -43,14 +45,14 @@ EXTRA_WRITES_MAX = 90
 """Maximum dead-letter writes and deletions per commit, within the limit of 128 operations per txn."""
 
 SKIPS_MAX = 20
-"""Maximum requests to skip a message that one commit deletes, within the same limit."""
+"""The maximum number of completed skip requests that one commit deletes, within the limit of 128 operations per txn."""
 
 POSTPONED_SECONDS = 1.0
 """The interval between attempts to write a dead letter that a full store has rejected."""
 
 
 async def convert_due_times(client: Client, progress: ShardProgress, *, to_cluster: bool) -> ShardProgress:
-    """Convert a record's due times between the event loop's clock and the cluster's."""
+    """Convert the retry times in a shard's progress between the event loop's clock and the cluster's clock."""
     if not progress.due:
         return progress
     cluster_ahead = await servers_now(client) - asyncio.get_running_loop().time()
@@ -60,7 +62,7 @@ async def convert_due_times(client: Client, progress: ShardProgress, *, to_clust
 
 
 class Committer:
-    """Writes what a backlog has settled.
+    """Writes a shard's progress and dead letters from its backlog to the store.
 
     Attributes:
         revision: The mod revision of the record, or 0 if it does not exist.
@@ -114,11 +116,13 @@ class Committer:
         return self._waiters[-1]
 
     def close(self, error: Exception) -> None:
-        """Fail the futures that no commit has covered."""
+        """Fail all futures from :meth:`committed` that are still waiting for a commit."""
         _resolve(self._waiters, error)
 
     async def commit(self, *, releases: bool = False) -> None:
-        """Write the record. With ``releases``, it names no owner, so the next one assumes no crash.
+        """Write the shard's record.
+
+        With ``releases``, the record names no owner, which tells the next owner that this member did not crash.
 
         Raises:
             SessionLostError: the claim was lost.
@@ -132,7 +136,8 @@ class Committer:
         self._add_ends()
         self._skips = backlog.finished_skips()[:SKIPS_MAX]
         waiters: list[asyncio.Future[None]] = []
-        if not backlog.has_more:  # otherwise some waiters depend on the next txn
+        # If some writes did not fit into this txn, the waiters have to wait for the next txn too.
+        if not backlog.has_more:
             waiters = self._waiters
             self._waiters = []
         try:
@@ -156,10 +161,11 @@ class Committer:
                 await shielded(self._count_handled_late(late, floor.mod_revision))
 
     async def _count_handled_late(self, late: list[Message], charged_at: int) -> None:
-        """Correct the lost count, given the settled messages below the floor and the revision that last raised it.
+        """Subtract messages from the group's count of lost messages, because they were handled after their deletion.
 
-        Those that were still stored then were not counted, even if they have expired since. That happens when the
-        messages of one txn have different lifetimes.
+        ``late`` has the settled messages at or below the topic's floor, and ``charged_at`` is the revision at which
+        retention last raised that floor. Messages that still existed at that revision were never counted as lost, even
+        if they have expired since. That happens when the messages of one txn have different lifetimes.
         """
         try:
             try:
@@ -202,13 +208,17 @@ class Committer:
                 extra={**self._fields, "message_id": message.id, "attempt": dead.tries},
             )
         self._backlog.forget_skips(self._skips)
-        self._backlog.resume(2 * len(self._pending))  # there is room again
+        # The store had room for these dead letters, so the next commit tries twice as many of the postponed ones.
+        self._backlog.resume(2 * len(self._pending))
         self._letters.clear()
         self._pending.clear()
         self._ended.clear()
 
     async def _commit_as_space_allows(self, owner: int) -> tuple[KeyValue | None, int]:
-        """Write as much as the store accepts. Return the topic's floor, and how many of ``settled`` are committed."""
+        """Commit, and leave out more details each time that a full store rejects the txn.
+
+        Return the topic's floor key, and how many of the backlog's settled messages the commit covers.
+        """
         is_shortened = False
         has_details = True
         has_counts = True
@@ -255,13 +265,14 @@ class Committer:
         self._resume_at = asyncio.get_running_loop().time() + POSTPONED_SECONDS
         for dead in self._pending:
             self._backlog.postpone(dead)
-            # A revived message keeps its key. The topic's own copy of it is equal, but is another object.
+            # If the message is a retried dead letter, its key must stay until the new letter is written. Messages are
+            # compared by identity, because the original in the topic is equal to its retried copy.
             self._ended = [message for message in self._ended if message is not dead.message]
         self._letters.clear()
         self._pending.clear()
 
     async def _replace(self, record: bytes) -> KeyValue | None:
-        """Write the record and return the topic's floor at that revision."""
+        """Write the shard's record. Return the topic's floor key, which says how far retention has deleted messages."""
         keys = self._keys
         retry = Retry(logger, self._key, on=is_outage, extra=self._fields)
         letters = self._dead_letters
@@ -299,14 +310,16 @@ class Committer:
                 raise self._partition.lost_error()
             if found.value != record and ShardProgress.decode(found.value).owner != self._partition.fencing_token:
                 raise self._partition.lost_error()
-            self.revision = found.mod_revision  # written by this member's earlier attempt, whose response was lost
+            # This member wrote the stored record in an earlier attempt, whose response was lost.
+            self.revision = found.mod_revision
             if found.value == record:
                 return floor
 
     def _add_ends(self) -> None:
         """Select the extra writes for this commit: deletions of revived messages, and new dead letters."""
         if self._pending or self._ended:
-            return  # retry the writes of a failed commit first
+            # The writes of a failed commit are retried before any new ones are added.
+            return
         backlog = self._backlog
         size = 0
         while backlog.ended and len(self._ended) < EXTRA_WRITES_MAX // 2:
@@ -315,7 +328,8 @@ class Committer:
             dead = backlog.dead[0]
             message = dead.message
             if any(other.message.id == message.id for other in self._pending):
-                return  # two copies of a message share their letter's key, and a txn cannot write a key twice
+                # Two copies of a message have the same dead-letter key, and a txn cannot write a key twice.
+                return
             letter = self._dead_letters.letter(dead)
             size += sum(len(put.key) + len(to_value(put.value)) for put in letter)
             if self._letters and size > LETTER_BYTES_MAX:
@@ -323,7 +337,8 @@ class Committer:
             self._letters += letter
             self._pending.append(backlog.dead.popleft())
             backlog.dead_lettered(message)
-            if backlog.ended and backlog.ended[-1] is message:  # a revived message that is dead-lettered again
+            # If a retried dead letter has failed again, the same txn deletes its retried copy.
+            if backlog.ended and backlog.ended[-1] is message:
                 self._ended.append(backlog.ended.pop())
 
 

@@ -40,14 +40,17 @@ from recipes.service.runtime import Runtime
 logger = for_recipe(get_logger(__name__), "locks")
 
 RECORDED_USES_MAX = 1024
-"""Bounds the lock names kept for ``grant-service``, which needs only those that are known at import."""
+"""The maximum number of lock names that are recorded for ``kvctl role grant-service``.
+
+That command needs only the names that are used at import time, while a running program may use any number.
+"""
 
 WOULD_BLOCK = "this call would block the service's event loop: use an async def, and await it"
 
 
 @dataclass(frozen=True, slots=True)
 class LockSpec:
-    """The arguments of ``svc.lock``, or of one call of a locked function. ``label`` names either in messages."""
+    """The arguments of ``svc.lock``, or of one call of a locked function. ``label`` names the lock in messages."""
 
     runtime: Runtime
     label: str
@@ -57,12 +60,15 @@ class LockSpec:
     skips: bool = False
     shields: bool = False
     is_function: bool = False
-    declaration: str | None = None  # Identifies the locked function, or the block's template if it has one.
-    template: str | None = None  # The name before its placeholders were filled.
-    hidden_kind_error: str | None = None  # Replaces WOULD_BLOCK if a wrapper only makes the function look plain.
+    declaration: str | None = None
+    """Identifies where the lock is declared: the locked function, or the name template of a ``with`` block."""
+    template: str | None = None
+    """The lock's name before its placeholders were filled."""
+    hidden_kind_error: str | None = None
+    """The error message to use instead of ``WOULD_BLOCK`` if a decorator makes the function look like a plain one."""
 
     def create(self) -> Acquirable[Any]:
-        """Return the recipe, which validates the arguments."""
+        """Create the underlying lock or semaphore, whose constructor validates the arguments."""
         runtime = self.runtime
         if whole_number("limit", self.limit) == 1:
             return Lock(runtime.client, self.name, ttl=runtime.ttl, timeout=self.timeout)
@@ -91,14 +97,15 @@ def block_spec(
 
 
 class LockEntry:
-    """One acquisition, or one reentry. Create it in the caller's task or thread, and enter it on an event loop.
+    """One block's use of a lock, which either acquires the lock or reenters a lock that the caller already holds.
 
-    Blocks in generators can end in any order, so an entry passes its acquisition on to a reentry that outlasts it.
+    Create the entry in the caller's task or thread, and enter it on an event loop. Blocks in generators can end in any
+    order. If the block that acquired the lock ends first, a block that reentered it takes over the release.
 
     Args:
-        spec: The lock.
-        lock: Its recipe, which no other entry uses.
-        entered: Lists this entry from its entering to its exit.
+        spec: The lock's arguments.
+        lock: The underlying lock or semaphore, which no other entry uses.
+        entered: The list of open entries. This entry adds itself on entering, and removes itself on exit.
     """
 
     def __init__(self, spec: LockSpec, lock: Acquirable[Any], entered: list[LockEntry]) -> None:
@@ -112,7 +119,8 @@ class LockEntry:
             skips=spec.skips,
         )
         self.outer_held: Any = self.call.reenter()
-        self.held: Held | None = None  # The recipe's own handle, if this entry has acquired the lock.
+        self.held: Held | None = None
+        """The underlying lock's handle, or None if this entry has not acquired the lock itself."""
         self._lock = lock
         self._spec = spec
         self._entered = entered
@@ -120,7 +128,8 @@ class LockEntry:
 
     async def __aenter__(self) -> object:
         self._loop = asyncio.get_running_loop()
-        if not self.call.sharers:  # the enclosing block, if any, has ended in the meantime
+        # The enclosing block may have ended since this entry was created. The lock must then be acquired again.
+        if not self.call.sharers:
             self.outer_held = None
         held = self.outer_held
         if held is None:
@@ -152,7 +161,10 @@ class LockEntry:
             await self._lock.__aexit__(kind, error, traceback)
 
     def outlast(self, block: LockEntry, future: AnyFuture) -> None:
-        """Share an open block's acquisition until a future is done. Call this in that block, instead of entering."""
+        """Keep an open block's lock held until a future is done.
+
+        Call this inside that block, on a new entry that has not been entered.
+        """
         first: LockEntry = block.call.sharers[0]
         loop = first._loop
         assert loop is not None, "the block has been entered"
@@ -166,13 +178,16 @@ class LockEntry:
         async def release() -> None:
             try:
                 await self.__aexit__(None, None, None)
-            except SessionLostError as error:  # The future has its result already, so no caller can get this error.
+            except SessionLostError as error:
+                # The future already has its result, so this error cannot be raised to any caller.
                 logger.warning("%s", error)
 
         try:
             self.call.sharers.append(self)
             future.add_done_callback(lambda _: post_unless_closed(loop, lambda: start_task(release())))
-        except BaseException:  # An interrupt must not leave a sharer that nothing ends.
+        except BaseException:
+            # After an interrupt such as Ctrl-C, the callback may be missing, and this entry would hold the lock
+            # forever.
             with suppress(ValueError):
                 self.call.sharers.remove(self)
             raise
@@ -183,7 +198,10 @@ class LockEntry:
         return self.call.sharers == [self] and not self.call.held.lost.is_set()
 
     def take_over(self, lock: Acquirable[Any]) -> bool:
-        """Make this reentry release the lock, unless it is lost or held on another loop. Return whether it will."""
+        """Make this reentrant block responsible for releasing the lock, and return whether that was possible.
+
+        It is not possible if the lock has been lost, or if this block was entered on another event loop.
+        """
         if self._loop is not asyncio.get_running_loop() or self.outer_held.lost.is_set():
             return False
         self._lock = lock
@@ -194,14 +212,15 @@ class LockEntry:
 class BaseServiceLock:
     """What ``svc.lock`` returns. Tasks and threads may share it: each block acquires the lock separately.
 
-    A ``with`` block holds it on the background loop on either kind of service, since an async service's own loop may be
-    missing, or end in the meantime.
+    A plain ``with`` block holds the lock on the library's background loop, even for an async service. That service's
+    own event loop may not be running, or may end before the block does.
     """
 
     def __init__(self, spec: LockSpec) -> None:
         self._spec = spec
         self._entered: list[LockEntry] = []
-        self._unused = [spec.create()]  # validates the arguments now, and then serves the first block
+        # Creating a lock now reports invalid arguments early. The first block then uses that lock.
+        self._unused = [spec.create()]
 
     def __enter__(self) -> Any:
         entry = self._entry_for_thread()
@@ -228,7 +247,8 @@ class BaseServiceLock:
 
     def _new_entry(self) -> LockEntry:
         try:
-            lock = self._unused.pop()  # atomic, since threads may share this object
+            # Threads may share this object, so one atomic pop replaces a separate check for an empty list.
+            lock = self._unused.pop()
         except IndexError:
             lock = self._spec.create()
         return LockEntry(self._spec, lock, self._entered)
@@ -238,14 +258,14 @@ class BaseServiceLock:
         return self._new_entry()
 
     def _expose(self, held: object) -> object:
-        """Return a handle on the background loop as blocking code sees it."""
+        """Wrap a lock handle that belongs to the background loop, so that blocking code can use it."""
         raise NotImplementedError
 
     def _callers_entry(self) -> LockEntry:
         """Return the caller's innermost entry.
 
-        Another task or thread closes a dropped generator. For that, return the entry of its context, or else one whose
-        owner has ended.
+        The caller may own no entry, because an abandoned generator can be closed by another task or thread. In that
+        case, prefer an entry from the current context, and then an entry whose owner has ended.
         """
         entries = self._entered[::-1]
         if len(entries) == 1:
@@ -257,7 +277,8 @@ class BaseServiceLock:
 
         return max(entries, key=likelihood)
 
-    if not TYPE_CHECKING:  # a type checker should still reject it
+    # This method only explains a mistake. It is hidden from type checkers, so that they still reject `@svc.lock`.
+    if not TYPE_CHECKING:
 
         def __call__(self, *_: object) -> NoReturn:
             raise TypeError(f"svc.lock is for a with statement; for a function, write @svc.locked({self._spec.name!r})")
@@ -294,7 +315,8 @@ class ServiceLock(BaseServiceLock):
         if loop is not None and not self._spec.is_function:
             raise RuntimeError(f"`with {self!r}` would block the event loop: write `async with`")
         entry = super()._entry_for_thread()
-        # A plain locked function may block other loops, and may reenter on this one.
+        # A locked plain function must not wait for its lock on the service's event loop. It may block other loops, and
+        # it may reenter a lock that is already held, which needs no wait.
         is_on_service_loop = loop is not None and loop is self._spec.runtime.connection.service_loop
         if is_on_service_loop and entry.outer_held is None:
             raise RuntimeError(self._spec.hidden_kind_error or WOULD_BLOCK)
