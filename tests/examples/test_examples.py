@@ -12,8 +12,9 @@ import textwrap
 
 import pytest
 
+import examples.pubsub
 import examples.service
-from recipes import Client
+from recipes import Client, Topic
 from recipes.testing import EmbeddedNode
 from tests.support.processes import refusing_port
 
@@ -56,6 +57,20 @@ def test_service_example_prints_its_documented_output_on_repeated_runs(name: str
     for _ in range(2):
         done = subprocess.run(command, env=environ, stdout=subprocess.PIPE, text=True, timeout=SECONDS, check=True)
         assert done.stdout == promised(f"service.{name}")
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio
+async def test_pubsub_example_resumes_at_the_start_of_a_partly_read_batch(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def publish_batch(topic: Topic, text: str) -> None:
+        await topic.publish_many(["paid 7", "sent 7"] if text == "paid 7" else ["after the batch"])
+
+    monkeypatch.setattr(Topic, "publish", publish_batch)
+    async with asyncio.timeout(SECONDS):
+        await examples.pubsub.main(kv)
+    assert capsys.readouterr().out.endswith("resumed: paid 7\n")
 
 
 def test_lock_example_runs_as_a_program_and_prints_its_documented_output(kv_node: EmbeddedNode) -> None:

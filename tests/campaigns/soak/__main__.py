@@ -43,9 +43,7 @@ def main() -> int:
     minutes = (time.monotonic() - began) / 60
     record = campaign.record
     print(record)
-    print_summary(
-        f"{len(record.faults):,} faults and {len(record.runs):,} tasks in {minutes:.0f} min; 0 violations"
-    )
+    print_summary(f"{len(record.faults):,} faults and {len(record.runs):,} tasks in {minutes:.0f} min; 0 violations")
     return 0
 
 
