@@ -154,7 +154,8 @@ class Server:
 
     async def _start_member(self, *, was_removed: bool) -> None:
         try:
-            # Before opening it: that would create an empty member beside a backup that awaits its cluster.
+            # This check must precede opening the data directory. If the directory holds a backup that is waiting for
+            # its cluster to form, opening it would create an empty member there.
             if self._is_standalone and (self.config.data_path / CLUSTER_FOLDER).exists():
                 raise _cluster_member_error(self.config)
             if self.config.backup_dir:
@@ -169,7 +170,9 @@ class Server:
                 self.config = await with_resolved_entry(self.config, is_restart=has_log(self._fs, self.config.wal_path))
             credentials = Credentials(self.config.peer_tls, connects=True)
             expiries = ExpiryWatch(_tls_credentials(self.config, credentials))
-            await expiries.poll()  # check first: with an expired certificate, a member cannot reach its peers
+            # Certificates are checked before any peer is contacted, because an expired one would make that contact
+            # fail.
+            await expiries.poll()
             self._watching = start_background_task(expiries.run(), "monitors certificate expiry")
             config = await self._open_member(credentials, identity)
             network = self._network
@@ -330,7 +333,8 @@ class Server:
         self._assembly = assemble(config, self._fs, self._rng, view, identity)
         peer_urls = self._assembly.peer_urls
         if peer_urls != config.initial_advertise_peer_urls:
-            # The stored member list has confirmed the URLs that DNS could not.
+            # The member's entry in --initial-cluster could not be confirmed through DNS, but the stored member list has
+            # the same URLs, so the member advertises those.
             self.config = replace(self.config, initial_advertise_peer_urls=peer_urls)
             config = replace(config, initial_advertise_peer_urls=peer_urls)
         return config
@@ -381,7 +385,8 @@ class Server:
         self._runner = None
         assembly = self._assembly
         self._assembly = None
-        async with AsyncExitStack() as stack:  # run every step, even if one fails
+        # The exit stack runs its callbacks in reverse order, and runs all of them even if one fails.
+        async with AsyncExitStack() as stack:
             if manager is not None:
                 stack.callback(manager.close)
             if assembly is not None:
@@ -401,7 +406,8 @@ class Server:
                 task.cancel()
             if manager is not None:
                 await manager.stop()
-            if web is not None:  # drain clients first, so that they move to another member instead of getting errors
+            # Clients are drained first, so that they move to another member instead of getting errors.
+            if web is not None:
                 await web.drain(limits.SHUTDOWN_GRACE_SECONDS)
             if runner is not None:
                 await runner.drain(limits.SHUTDOWN_GRACE_SECONDS)
@@ -456,7 +462,8 @@ class Server:
     # -- internals ------------------------------------------------------------------------------------------------
 
     def _load_cluster_manager(self) -> ClusterManager:
-        from kvserver.cluster.manager import ClusterManager  # lazy import: most nodes have no join token
+        # The import is lazy, because most members have no join token and never need the cluster manager.
+        from kvserver.cluster.manager import ClusterManager
 
         self._cluster_manager = ClusterManager(self._given, self._clock, self._rng)
         return self._cluster_manager
@@ -465,7 +472,8 @@ class Server:
         """Without ``--join``, start the cluster manager once the cluster has a token or a local command needs it."""
         if self._cluster_manager:
             return
-        if not (self._assembly and self._network and self._web and self._runner):  # the member is not running
+        # These parts exist only while the member is running.
+        if not (self._assembly and self._network and self._web and self._runner):
             return
         engine = self._assembly.engine
         has_token = bool(engine.machine.membership.settings)
@@ -498,7 +506,8 @@ class Server:
             # The in-memory state may not be durable, so no client may read it, even during shutdown.
             web.abort()
         if self._given.join and isinstance(error, MemberRemovedError | MemberFencedError):
-            if self._is_serving:  # otherwise start() sees the error, or the server is stopping
+            # A member that is still starting handles this error in `_start`, and a stopping member must not rejoin.
+            if self._is_serving:
                 self._is_serving = False
                 self._rejoining = asyncio.create_task(self._rejoin())
             return
@@ -507,7 +516,8 @@ class Server:
     def _set_failed(self, error: Exception) -> None:
         if self._closed is not None and not self._closed.done():
             self._closed.set_exception(error)
-            self._closed.exception()  # mark it as retrieved, since there may be no waiter
+            # There may be no caller of `wait_closed`. Retrieving the exception keeps asyncio from logging it.
+            self._closed.exception()
 
     def _set_closed(self) -> None:
         if self._closed is not None and not self._closed.done():
@@ -543,7 +553,8 @@ def _tls_credentials(config: Config, peers: Credentials) -> list[Credentials]:
 
 def _response_budget(settings: EngineSettings) -> ResponseBudget:
     if settings.space_policy == "etcd":
-        return ResponseBudget()  # etcd never holds back a response
+        # etcd never delays a response to save memory, so this budget has no limit.
+        return ResponseBudget()
     return ResponseBudget(response_share(settings.memory_bytes), asyncio.get_running_loop().call_later)
 
 

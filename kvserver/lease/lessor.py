@@ -37,8 +37,10 @@ class Lease:
         self.ttl = ttl
         self.keys: dict[bytes, None] = {}
         self.expiry: float | None = None
-        self.is_inherited = False  # not granted or renewed since this member became leader
-        self.queued = 0.0  # time of the lease's one valid heap item; at or before the expiry
+        self.is_inherited = False
+        """Whether the expiry was taken over from an earlier leader, and not set by a grant or renewal on this one."""
+        self.queued = 0.0
+        """The time of this lease's valid item in the expiry heap, which is at or before the lease's expiry."""
 
 
 class TimeToLive(NamedTuple):
@@ -67,11 +69,12 @@ class Lessor:
         self.checkpoints: dict[int, int] = {}
         """The remaining seconds of the leases that have a checkpoint."""
         self.on_extended: Callable[[int, float], None] | None = None
-        """Gets the ID and the new expiry of each lease that is granted or renewed while promoted."""
+        """Called on the leader with the ID and the new expiry of each lease that is granted or renewed."""
         self._promoted = False
-        self._checked_at = -inf  # the latest time passed to ``expired``
-        # (check time, ID). A renewal does not touch the heap: the item is requeued when it comes due. A renewal is
-        # therefore a single assignment, and the heap holds one item per lease.
+        self._checked_at = -inf
+        """The latest time that was passed to :meth:`expired`."""
+        # The expiry heap holds (time of the next check, lease ID) pairs. To keep renewals cheap, they do not touch the
+        # heap. Instead, a renewed lease's item is queued again when it comes due.
         self._heap: list[tuple[float, int]] = []
 
     def __len__(self) -> int:
@@ -100,7 +103,7 @@ class Lessor:
         Args:
             lease_id: A nonzero ID, chosen by the proposer.
             ttl: The time to live in seconds. Raised to the minimum TTL if lower.
-            now: The current time. Used only while promoted.
+            now: The current time. Only the leader uses it.
 
         Raises:
             LeaseNotFoundError, LeaseTtlTooLargeError, LeaseExistsError: See :meth:`check_grant`.
@@ -127,7 +130,8 @@ class Lessor:
         lease.expiry = None
         self.checkpoints.pop(lease_id, None)
         if len(self._heap) > 2 * len(self._leases) + LEASE_LIST_SLICE:
-            # Otherwise a revoked lease's heap item would stay for its whole TTL, not counted against any quota.
+            # Rebuild the heap without the items of revoked leases. They would otherwise use memory for their whole TTL,
+            # which no quota limits.
             self._heap[:] = [(one.queued, one.lease_id) for one in self._leases.values()]
             heapq.heapify(self._heap)
         return sorted(lease.keys)
@@ -169,9 +173,10 @@ class Lessor:
         return [lease_id for some in self.lease_slices() for lease_id in some]
 
     def lease_slices(self) -> Iterator[list[int]]:
-        """Yield in batches the IDs of all leases that exist at the first step. Batches are empty during sorting.
+        """Yield the IDs of all leases in batches, earliest expiry first. Batches are empty until the IDs are sorted.
 
-        Each step is short regardless of the lease count. Leases may be granted and revoked between steps.
+        Each step is short regardless of the lease count. Leases may be granted and revoked between steps, but the
+        result lists those that existed at the first step.
         """
         leases = list(self._leases.values())
         runs = []
@@ -258,13 +263,14 @@ class Lessor:
     def resume(self, now: float, extend: float = 0.0) -> None:
         """Shorten leases to their checkpoints plus ``extend`` seconds.
 
-        Call this once all entries of earlier leaders are applied: an acknowledged renewal may clear a checkpoint.
+        Call this only after all entries of earlier leaders are applied. One of those entries may clear a checkpoint
+        because its lease was renewed, and that lease must not be shortened.
         """
         for lease_id, seconds in self.checkpoints.items():
             self.shorten(lease_id, now + seconds + extend)
 
     def shorten(self, lease_id: int, expiry: float) -> None:
-        """Make a lease expire no later than this, unless it is renewed. Does nothing if it does not exist."""
+        """Make a lease expire no later than ``expiry``, unless it is renewed. An unknown lease is ignored."""
         lease = self._leases.get(lease_id)
         if lease is not None and lease.expiry is not None and expiry < lease.expiry:
             lease.expiry = expiry
@@ -314,11 +320,14 @@ class Lessor:
             time, lease_id = heapq.heappop(heap)
             lease = self._leases.get(lease_id)
             if lease is None or lease.expiry is None or lease.queued != time:
-                continue  # stale item of a revoked lease
+                # This item is outdated, because its lease was revoked or has been queued for another time.
+                continue
             if lease.expiry > time:
-                self._queue(lease, lease.expiry)  # renewed in the meantime
+                # The lease was renewed after this item was queued.
+                self._queue(lease, lease.expiry)
             else:
-                lease.queued = inf  # ignore a duplicate item with the same time
+                # The heap may hold a second item with the same time, which must not report the lease twice.
+                lease.queued = inf
                 overdue.append(lease)
         for lease in overdue:
             if lease.expiry is not None:

@@ -77,7 +77,7 @@ class NoLeases:
 _ALL = RangeOptions()
 
 _FEW_DELETES = 8
-"""Fewer keys are deleted faster one by one."""
+"""Below this number of keys, deleting them one by one is faster than deleting them in bulk."""
 
 
 class Store(Versions):
@@ -117,7 +117,7 @@ class Store(Versions):
         return (count and options.fetched_of(count)) + changes
 
     def records(self, key: bytes, range_end: bytes) -> list[bytes]:
-        """Return all current records of a multi-key range, in one step. Hot path: the compare of every lock."""
+        """Return all current records of a multi-key range, in one step. Hot path: every lock's txn reads one."""
         if self._suspended:
             return self.range(key, range_end).kvs
         keys = self._order.range(key, exclusive_end(key, range_end))
@@ -126,7 +126,7 @@ class Store(Versions):
     def fetched(self, key: bytes, range_end: bytes, options: RangeOptions, keys_max: int) -> list[bytes] | None:
         """Return the records that a read would filter and sort, or None if they are historical or too many.
 
-        The records are the newest ones, even of a suspended txn, so they are good only for estimates.
+        The result may include the writes of an unfinished txn (see :meth:`txn_slices`), so use it only for estimates.
         """
         end = exclusive_end(key, range_end)
         wanted = options.fetched_of(self._order.count(key, end))
@@ -142,7 +142,8 @@ class Store(Versions):
             key: The first key.
             range_end: The exclusive end. Empty for a single key, or ``b"\\0"`` for all keys >= ``key``.
             options: The revision, limit, sorting and filters.
-            pinned: The revision to read if the options name none. It must be pinned or current, which is the default.
+            pinned: The revision to read if ``options`` has none. Defaults to the current revision. The caller must have
+                pinned any older revision, to protect it from compaction.
 
         Raises:
             CompactedError: The revision is below the compact revision.
@@ -167,14 +168,20 @@ class Store(Versions):
             return (yield from self._read_slices(reader, options))
 
     def _queue_candidates(self, key: bytes, end: bytes | None, options: RangeOptions) -> list[bytes] | None:
-        """Return the few current keys that a read of a cached wait queue needs, or None for any other read."""
+        """Return the keys that a read of a range's oldest or newest keys needs, from the cache of creation order.
+
+        Locks and elections read their queues of waiters this way. Return None if the cache cannot serve the read.
+        """
         if self._suspended or not is_queue_read(options):
             return None
         keys = self._create_order.candidates(self, key, end, options, self._open or [])
         return keys if keys is not None and len(keys) <= SLICE_KEYS else None
 
     def _small_range(self, key: bytes, range_end: bytes, options: RangeOptions, pinned: int) -> RangeResult | None:
-        """Check the revision, and read a single key or one slice of current keys. Return None for any other range."""
+        """Validate the revision, and serve a read of one key or of up to ``SLICE_KEYS`` current keys.
+
+        Return None for any other read, which has to be served in slices.
+        """
         current = self._current
         revision = options.revision
         if revision > current:
@@ -203,8 +210,13 @@ class Store(Versions):
         return shaped(list(map(self._live.__getitem__, keys)), count, options)
 
     def _read_slices(self, reader: RangeReader, options: RangeOptions) -> Generator[None, None, RangeResult]:
-        """Fetch only the records that the result needs, unless the keys must be counted one by one."""
-        is_committed = reader.revision <= self.revision  # otherwise the read is part of a txn that has written
+        """Read a range in slices, and stop once the result is complete.
+
+        If the reader cannot count the keys in advance, the whole range is read in order to count them.
+        """
+        # A read within a txn sees that txn's writes, at a revision that the store has not reached yet. Such a read must
+        # not use the caches.
+        is_committed = reader.revision <= self.revision
         count = yield from reader.count()
         yield
         written_from = max(options.min_mod_revision, options.min_create_revision)
@@ -372,7 +384,10 @@ class Store(Versions):
         return self._delete(keys)
 
     def delete_keys(self, keys: Iterable[bytes]) -> list[bytes]:
-        """Delete keys in the given order as one txn, skipping those that do not exist. Hot: acknowledgements."""
+        """Delete keys in the given order as one txn, skipping those that do not exist.
+
+        Hot path: queues acknowledge their jobs by deleting keys.
+        """
         present = [key for key in dict.fromkeys(keys) if key in self._live]
         if len(present) < _FEW_DELETES and self._open is not None:
             return [record for key in present if (record := self.delete(key)) is not None]
@@ -509,7 +524,7 @@ class Store(Versions):
         return self._compaction.run(revision)
 
     def bump(self, revision: int) -> Generator[None, None, None]:
-        """Bump a restored store to a later revision and :meth:`compact` there, as the original restore did."""
+        """Advance a store that was restored from a backup to a later revision, and :meth:`compact` at that revision."""
         assert self.bumped_revisions
         record = bump_record(revision)
         snapshot.add_version(self, b"", record, revision)
@@ -595,5 +610,6 @@ class Store(Versions):
         self._compaction.abandon()
         self.__dict__.update(other.__dict__)
         self.before_compaction = kept
-        self._next_pin = next_pin  # a stale pin handle must not release a new pin
+        # Pin handles must stay unique, or a reader of the old state could release a pin on the new state.
+        self._next_pin = next_pin
         self._compaction.rebind(self)

@@ -51,7 +51,7 @@ class Claim:
         return fence(self._client, self.key, self.token)
 
     def on_deleted(self, callback: Callable[[], None]) -> None:
-        """Do nothing: watching each claim would cost more than claiming it, and the ack detects the loss."""
+        """Do nothing. A watch would cost more than the claim itself, and acknowledging the item detects a loss."""
 
 
 class Held:
@@ -63,7 +63,7 @@ class Held:
 
     Attributes:
         session: The session that owns the key.
-        lost: Set when the session ends, another client deletes the key, or it is released.
+        lost: Set when the session ends, another client deletes the key, or the resource is released.
     """
 
     def __init__(self, contender: HeldKey, session: Session, *, what: str) -> None:
@@ -109,7 +109,7 @@ class Held:
         """Check that the resource is still held.
 
         Raises:
-            SessionLostError: it was lost.
+            SessionLostError: The resource was lost or released.
         """
         if self.lost.is_set():
             raise self.lost_error()

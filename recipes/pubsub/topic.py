@@ -13,7 +13,7 @@ Keys, below the client's namespace:
 ============================  ==================================================================================
 
 A message's offset is its mod revision, so all subscribers see one total order, and an offset is all that a subscriber
-has to remember. :mod:`recipes.pubsub.subscriber` reads.
+has to remember. :mod:`recipes.pubsub.subscriber` reads the messages.
 
 A topic is for events, not for bulk: the store keeps everything in memory, and rejects growth when its quota is used
 up. So a message has a size limit, and the oldest messages are deleted when the topic exceeds a count, a size or an age
@@ -58,7 +58,9 @@ from recipes.pubsub.subscriber import Message, Subscriber, messages_in
 
 if TYPE_CHECKING:
     from recipes.pubsub.consumer_group import group_subscriber
-else:  # a publisher needs neither consumer groups nor the queues of their dead-letter hooks
+else:
+    # The import is lazy, because a process that only publishes needs neither consumer groups nor the job queues that
+    # they import.
     group_subscriber = LazyModule("recipes.pubsub.consumer_group.group_subscriber")
 
 T = TypeVar("T")
@@ -73,7 +75,7 @@ BATCH_MESSAGES_MAX = 60
 """Maximum messages per :meth:`Topic.publish_many`, within the limit of 128 operations per txn."""
 
 DELETED_GROUPS = 50
-"""Consumer groups deleted in one txn. Each takes two of its 128 operations."""
+"""The maximum number of consumer groups that one txn deletes. Each group takes two of the txn's 128 operations."""
 
 ID_BYTES = 8
 """Random bytes in a message's id."""
@@ -110,8 +112,8 @@ class Topic:
             message back once to measure it. None for no limit.
 
     A message is deleted as soon as any limit allows it, even if a consumer group has not processed it. Publishers
-    enforce the limits, also when a full store rejects their messages. One that is given no limit deletes nothing that
-    another's limits keep.
+    enforce the limits, also when a full store rejects their messages. A publisher that declares no limit deletes
+    nothing that another publisher's limits would keep.
 
     ::
 
@@ -197,7 +199,7 @@ class Topic:
             return await self._making_room(partial(self._publish, batch, variants, timeout))
 
     async def _making_room(self, write: Callable[[], Awaitable[T]]) -> T:
-        """Call ``write``. If a full store rejects it, enforce the limits, and repeat it once if that freed space."""
+        """Call ``write``. If the store is full, apply the retention limits, and retry once if that freed space."""
         try:
             return await write()
         except ClientError as error:
@@ -216,9 +218,12 @@ class Topic:
             except LeaseNotFoundError:
                 if not lease_id:
                     raise
-                await self._retention.drop_bucket(lease_id)  # revoked, or this process was paused until it expired
+                # The lease that expires these messages was revoked, or ran out while this process was paused. The next
+                # attempt gets a new lease.
+                await self._retention.drop_bucket(lease_id)
                 continue
-            if offset > since:  # otherwise the offset is from an earlier call with this id
+            # An older offset belongs to an earlier publish with the same id, and is not a recent revision of the store.
+            if offset > since:
                 note_revision(self._client, offset)
             await self._retention.published(len(batch.messages), batch.size)
             return offset
@@ -251,14 +256,20 @@ class Topic:
         return offset
 
     def _first_attempt(self, batch: _Batch, variants: str, lease_id: int) -> TxnRequest:
-        """Return the txn for messages with a new id. Hot (benchmark ``publish``), so it is filled in place."""
+        """Return the txn that stores the messages unless their id is already stored.
+
+        This is a hot path (benchmark ``publish``), so it fills in the protobuf message directly.
+        """
         namespace = self._client.namespace
         request = TxnRequest()
-        is_absent = request.compare.add()  # a retry may overtake this request
+        # Even the first attempt needs this condition, because it may be delayed and arrive after its own retry.
+        is_absent = request.compare.add()
         is_absent.key = namespace + to_bytes(variants or next(iter(batch.messages)))
         is_absent.target = _CREATE
         is_absent.create_revision = 0
-        if variants:  # the caller's id may be stored with other metadata
+        # Metadata is a suffix of the key, so a message with the caller's id but other headers has a different key. That
+        # message is a duplicate too.
+        if variants:
             below = is_absent.key + b"/"
             request.compare.add(key=below, range_end=prefix_end(below), target=_CREATE, create_revision=0)
         for note in self._retention.bucket_puts(lease_id, len(batch.messages)):
@@ -340,11 +351,14 @@ class Topic:
                 f"{size} bytes to topic {self.name!r}: the limit is {MESSAGE_BYTES_MAX} per publish; store "
                 "large data elsewhere and publish a reference"
             )
-        # A custom id alone keeps the key that earlier releases use, so that they recognise it as a duplicate.
+        # Passing empty headers stores the ordering key as metadata, so that a generated id stays short and free of user
+        # data. A message with the caller's id and no headers keeps the key format of earlier releases instead, so that
+        # their publishers recognise it as a duplicate.
         if id is None and key is not None and headers is None:
-            headers = {}  # stores the ordering key beside the id, which stays short and free of user data
+            headers = {}
         metadata = encode_metadata(headers, key=key, in_id=id is None and key is None and not is_prepared)
-        if is_prepared:  # it may share its offset with other prepared messages
+        # Prepared messages in one txn share their offset, so a sequence number has to record their order.
+        if is_prepared:
             metadata = with_sequence(metadata)
         id = secrets.token_hex(ID_BYTES) + stamp() if id is None else id_text(id)
         if type(id) is not str:
@@ -446,7 +460,8 @@ class Topic:
         """
         client = self._client
         keys = self._keys
-        # Partitioners are deleted by name: the prefix "orders@" would also match those of the topic "orders@eu".
+        # Each group's partition keys are deleted under the group's full name, because the prefix "orders@" would also
+        # match the groups of the topic "orders@eu".
         groups = sorted({item.key.split("/")[2] async for item in client.scan(keys.groups, timeout=timeout)})
         steps = [groups[at : at + DELETED_GROUPS] for at in range(0, len(groups) or 1, DELETED_GROUPS)]
         buckets = await client.range(keys.buckets, prefix=True, timeout=timeout)
@@ -458,8 +473,9 @@ class Topic:
                 client, what, deletes, if_permitted=hooks, in_use=members, force=force, timeout=timeout
             )
 
+        # Check the groups of the later txns for running members first, so that an InUseError leaves the topic intact.
         for step in steps[1:]:
-            await remove(step, [])  # fail before anything is deleted
+            await remove(step, [])
         removed = 0
         for step in steps:
             deletes = [Delete(keys.partitions(group), prefix=True) for group in step]
@@ -467,7 +483,8 @@ class Topic:
                 prefixes = keys.messages, keys.buckets, keys.groups, *keys.dead_letters()
                 deletes += [Delete(keys.floor), *(Delete(prefix, prefix=True) for prefix in prefixes)]
             removed += await remove(step, deletes, [keys.hook_queue(group) for group in step])
-        for item in keys.live(buckets):  # running publishers then open a new bucket
+        # Revoking the leases of the deleted time buckets makes running publishers create a new bucket.
+        for item in keys.live(buckets):
             with suppress(LeaseNotFoundError):
                 await client.revoke_lease(item.lease_id, timeout=timeout)
         return removed
@@ -485,7 +502,9 @@ class Topic:
             self._keys.messages, prefix=True, min_mod_revision=after + 1, sort_by="mod", limit=limit
         )
         messages = messages_in(self._client, page)
-        if page.more:  # the limit may have split the messages of one txn, which the server does not sort as we do
+        # The limit may have cut through the messages of one txn, which the server does not return in publication order.
+        # So all messages with the last offset are read before the limit is applied.
+        if page.more:
             last = messages[-1].offset
             together = await self._client.range(
                 self._keys.messages, prefix=True, min_mod_revision=last, max_mod_revision=last

@@ -22,7 +22,7 @@ class Held(BlockingProxy):
 
     Attributes:
         session: The session that owns the key.
-        lost: Set when the session ends, another client deletes the key, or it is released.
+        lost: Set when the session ends, another client deletes the key, or the resource is released.
     """
 
     _inner: source.Held
@@ -34,7 +34,7 @@ class Held(BlockingProxy):
 
     @property
     def lost(self) -> Event:
-        """Set when the session ends, another client deletes the key, or it is released."""
+        """Set when the session ends, another client deletes the key, or the resource is released."""
         return cast("Event", self._wrap(self._inner.lost))
 
     @property
@@ -60,7 +60,7 @@ class Held(BlockingProxy):
         """Check that the resource is still held.
 
         Raises:
-            SessionLostError: it was lost.
+            SessionLostError: The resource was lost or released.
         """
         self._inner.check()
 

@@ -35,8 +35,8 @@ class Topic(BlockingProxy):
             message back once to measure it. None for no limit.
 
     A message is deleted as soon as any limit allows it, even if a consumer group has not processed it. Publishers
-    enforce the limits, also when a full store rejects their messages. One that is given no limit deletes nothing that
-    another's limits keep.
+    enforce the limits, also when a full store rejects their messages. A publisher that declares no limit deletes
+    nothing that another publisher's limits would keep.
 
     ::
 
