@@ -57,7 +57,10 @@ def _declared(name: str, info: FieldInfo) -> DeclaredField:
 
 
 def parts_of(value: Any) -> dict[Any, object] | None:
-    """Return the fields or items of a value by attribute name, key or index, or None for a scalar."""
+    """Return the fields or items of a value by attribute name, key or index, or None for a scalar.
+
+    Unlike reading an attribute, this raises no warning for a deprecated field.
+    """
     if isinstance(value, dict):
         return value
     if type(value) in (list, tuple):
@@ -78,8 +81,11 @@ def with_parts(value: T, parts: Mapping[Any, object]) -> T:
     for name, part in parts.items():
         if name in items:
             items[name] = part
+        elif isinstance(result, pydantic.BaseModel):
+            # A deprecated field has a descriptor that rejects even object.__setattr__.
+            vars(result)[name] = part
         else:
-            object.__setattr__(result, name, part)  # the model may be frozen
+            object.__setattr__(result, name, part)  # the dataclass may be frozen
     return result
 
 

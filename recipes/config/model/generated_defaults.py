@@ -133,7 +133,7 @@ def _is_generated(owner: object, name: str, field: DeclaredField) -> bool:
     if isinstance(owner, pydantic.BaseModel):
         if name in owner.model_fields_set:
             return False
-        value = getattr(owner, name)
+        value = vars(owner).get(name)
         if parts_of(value) is None and isinstance(value, Hashable):
             return True
     return is_volatile(field)  # a validator may have filled a container in place

@@ -56,7 +56,7 @@ def describe_default(value: object, classes: Collection[type]) -> Description:
         value = value.root
     if isinstance(value, Flag):
         return {"value": {**dataclasses.asdict(value), "allow": list(value.allow), "deny": list(value.deny)}}
-    if not parts_of(value):
+    if not (values := parts_of(value)):
         return {}
     if isinstance(value, dict) and all(type(name) is str and isinstance(one, Flag) for name, one in value.items()):
         return {"value": {name: describe_default(flag, classes)["value"] for name, flag in value.items()}}
@@ -66,7 +66,7 @@ def describe_default(value: object, classes: Collection[type]) -> Description:
         presets = _preset_fields(value, classes)
     except (ValueError, TypeError, RecursionError):  # such as arrays, whose comparison has no truth value
         return WHOLE
-    parts = {field.key: getattr(value, name, None) for name, field in declared_fields(value).items()}
+    parts = {field.key: values.get(name) for name, field in declared_fields(value).items()}
     entries = {name: digests for name in presets if (digests := entry_digests(parts[name], classes))}
     return {"fields": presets, "field_entries": entries} if entries else {"fields": presets}
 
@@ -127,9 +127,10 @@ def _preset_fields(value: object, classes: Collection[type]) -> dict[str, Descri
 def _class_defaults(value: object) -> dict[str, object]:
     """Return the values that a group's fields get when a document does not set them, as far as they have any."""
     required = {name: field.key for name, field in declared_fields(value).items() if field.is_required}
+    parts = parts_of(value) or {}
     for passed in ({}, required):  # the environment may supply the required ones
         try:
-            bare = type(value)(**{key: getattr(value, name) for name, key in passed.items()})
+            bare = type(value)(**{key: parts[name] for name, key in passed.items()})
         except Exception:  # validators can raise anything; the defaults alone are invalid
             continue
         return {name: part for name, part in (parts_of(bare) or {}).items() if name not in passed}
