@@ -97,6 +97,14 @@ class Node:
         return is_unset and self.is_stored and not self.is_unchanged and not self.is_named
 
     @property
+    def is_left_out(self) -> bool:
+        """Whether an update replaces a stored model with a different one that was created without this field."""
+        group = self.parent
+        if group is None or not isinstance(group.value, pydantic.BaseModel):
+            return False
+        return self.is_stored and not self.is_set and self.is_named and (not group.is_unchanged or group.is_left_out)
+
+    @property
     def is_named(self) -> bool:
         """Whether it lies in a value that an update names, and not in a whole configuration."""
         return all(one.path for one in self.lineage())
@@ -230,6 +238,11 @@ class TreeBuilder:
         # A number outside an object is input, which a validator may yet convert.
         is_raw_number = isinstance(value, int | float) and node.is_named and node.is_input
         node.is_unchanged = not is_raw_number and is_equal(value, root_of(source.before))
+        if node.is_unchanged and dump in (None, "") and source.stored not in (None, "") and node.is_left_out:
+            # The stored placeholder may expand to a secret in other processes, so the new object must not inherit it.
+            # The default may be empty only here too, so it is stored only to override a base or the environment.
+            node.is_unchanged = False
+            node.data = ABSENT if node.outside is ABSENT else dump
         node.is_secret = () in secrets or is_secret(value)
         if node.is_secret and node.is_named and not node.is_set and node.outside is not ABSENT:
             node.is_generated, node.data = True, ABSENT  # The default of a secret must not replace the real one.
