@@ -15,6 +15,7 @@ the application's code, so call it through ``call_user_code``.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from itertools import islice
 
@@ -184,6 +185,9 @@ class InputDraft:
             omitted = self._omitted - added
             new = [one for one in self._root.walk(omitted) if one not in present]
             harmful = {one for one in new if one.is_private and one not in wanted}
+            # The read-back check compares patterns by their text, so it would not notice lost flags.
+            for pattern in (one for one in new if _loses_flags(one.value) and one.is_constant):
+                harmful.add(next(one for one in pattern.lineage() if one.is_default))
             if isinstance(error := self._result(omitted), Exception):
                 values = (one for one in new if not one.children)
                 harmful.update(one for one in values if is_about(getattr(error, "reason", ""), [".".join(one.path)]))
@@ -192,6 +196,16 @@ class InputDraft:
                 return
             for node in harmful:
                 added = added.difference([node] if node in added and node.is_default else node.lineage())
+
+
+def _loses_flags(value: object) -> bool:
+    """Return whether a value is a pattern with flags that its text lacks, or has one as a set member or a key."""
+    if isinstance(value, set | frozenset | dict):
+        return any(map(_loses_flags, value))
+    try:
+        return isinstance(value, re.Pattern) and re.compile(value.pattern).flags != value.flags
+    except re.error:  # The text is valid only with re.VERBOSE.
+        return True
 
 
 def _is_frame(node: Node) -> bool:
