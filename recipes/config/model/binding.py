@@ -175,8 +175,8 @@ class Binding(Generic[Model]):
         merged = merge(plains, self.own_schema)
         if presets is not None and isinstance(merged, dict):
             if lost := [name for name in presets.irreversible if name.partition(".")[0] not in merged]:
-                reason = f"default= cannot be combined with a base, since {describe_irreversible(lost)}"
-                raise self._invalid(f"{reason}; or store the field in a document", self.key)
+                reason = describe_irreversible(lost, "store the field in a document")
+                raise self._invalid(f"default= cannot be combined with a base, since {reason}", self.key)
             merged = presets.fields | merged
         if not bases:
             return Merged(merged)
@@ -519,11 +519,11 @@ class Binding(Generic[Model]):
         return secret_paths(self.own_schema)
 
 
-def describe_irreversible(names: Sequence[str]) -> str:
-    """Return why some values of an object cannot be turned into a document."""
+def describe_irreversible(names: Sequence[str], advice: str) -> str:
+    """Return why some values of an object cannot be turned into a document, and what to do instead."""
     return (
-        f"{', '.join(names)} would not be read back as given: a field needs a serializer that undoes its validators, "
-        "and no exclude="
+        f"{', '.join(names)} would not be read back as given: {advice}, "
+        "or declare the field without exclude= and with a serializer that undoes its validators"
     )
 
 

@@ -62,6 +62,12 @@ def test_derived_value_follows_an_update(changes: dict[str, object]) -> None:
     assert editor_of(Shop).edit({"price": 1}, changes, None) == {"price": 1, "db": {"host": "new"}}
 
 
+def test_error_about_a_converted_value_advises_an_update_that_works() -> None:
+    with pytest.raises(ConfigInvalidError, match=r"fee would not be read back as given: call update\(\) with its"):
+        published(Shop(fee=5), {})
+    assert Shop.model_validate(editor_of(Shop).edit({}, {"fee": 5}, None)) == Shop(fee=5)
+
+
 def test_derived_value_of_the_default_follows_a_base() -> None:
     class Flat(Database):
         price: int = 10
