@@ -58,13 +58,16 @@ from kvserver.system.background_tasks import start_background_task
 from kvserver.system.runtime import Clock, Rng, SystemClock, system_rng
 from kvserver.web import WebServer
 from kvserver.wire.limits import WireLimits
-from kvserver.wire.server import GrpcServer
+from kvserver.wire.server import GrpcServer, StreamMethod, UnaryMethod
 
 if TYPE_CHECKING:
     from kvserver.cluster.manager import ClusterManager
     from kvserver.node.core.engine import Engine
 
 log = logging.getLogger(__name__)
+
+_Methods = dict[bytes, UnaryMethod | StreamMethod]
+"""The RPC handlers by their gRPC path."""
 
 
 class Server:
@@ -153,151 +156,45 @@ class Server:
             was_removed = True
 
     async def _start_member(self, *, was_removed: bool) -> None:
+        """Build and start the member's parts. If a step fails, stop the parts that already exist."""
         try:
-            # This check must precede opening the data directory. If the directory holds a backup that is waiting for
-            # its cluster to form, opening it would create an empty member there.
-            if self._is_standalone and (self.config.data_path / CLUSTER_FOLDER).exists():
-                raise _cluster_member_error(self.config)
-            if self.config.backup_dir:
-                from kvserver.node.scheduled_backups import check_before_start
-
-                await check_before_start(Path(self.config.backup_dir))
+            # 1. Check and complete the configuration.
+            await self._check_directories()
             signed_tokens = SignedTokens.configured(self.config.auth_token)
-            identity = None
-            if self._given.join:
-                self.config, identity = await self._load_cluster_manager().join(was_removed=was_removed)
-            elif self.config.initial_cluster:
-                self.config = await with_resolved_entry(self.config, is_restart=has_log(self._fs, self.config.wal_path))
+            identity = await self._complete_config(was_removed=was_removed)
             credentials = Credentials(self.config.peer_tls, connects=True)
-            expiries = ExpiryWatch(_tls_credentials(self.config, credentials))
-            # Certificates are checked before any peer is contacted, because an expired one would make that contact
-            # fail.
-            await expiries.poll()
-            self._watching = start_background_task(expiries.run(), "monitors certificate expiry")
-            config = await self._open_member(credentials, identity)
-            network = self._network
-            assert network is not None
-            assembly = self._assembly
-            assert assembly is not None
+            expiries = await self._watch_certificates(credentials)
+
+            # 2. Bind the peer ports, and recover the state from the data directory.
+            config, network, assembly = await self._open_member(credentials, identity)
             engine = assembly.engine
-            engine.transport = network
-            responses = _response_budget(engine.settings)
-            service = NodeService(
-                engine,
-                clock=self._clock,
-                rng=self._rng,
-                request_bytes_max=config.max_request_bytes,
-                txn_operations_max=config.max_txn_ops,
-                bcrypt_cost=config.bcrypt_cost,
-                signed_tokens=signed_tokens,
-                responses=responses,
-            )
-            self._service = service
-            revision_times = RevisionTimes(
-                service, config.data_path / "member" / "times", assembly.data_dir.pairing.random_id
-            )
-            self._revision_times = revision_times
-            revision_times.load()
-            engine.background_tasks.compactor.restore(self._clock.monotonic(), revision_times.ages())
-            methods = build_methods(service) | time_methods(service, revision_times)
-            if self._is_standalone:
-                if len(engine.machine.membership.members()) > 1:
-                    raise _cluster_member_error(config)
-                methods |= standalone_methods(service)
+
+            # 3. Build the client API and bind its ports, but do not accept clients yet.
+            service = self._create_service(config, engine, signed_tokens)
+            revision_times = self._load_revision_times(config, assembly, service)
             metrics = Metrics()
-            if config.metrics == "extensive":
-                times = CallTimes()
-                methods = times.timed(methods)
-                metrics.add_source(times.samples)
-            shares = RequestShares.of(engine.settings.memory_bytes)
-            requests = RequestBudget(shares, asyncio.get_running_loop().call_later, engine.in_flight_bytes)
-            grpc_server = GrpcServer(
-                methods,
-                limits=_wire_limits(config, shares.window_bytes),
-                budget=responses,
-                requests=requests,
-                caller_header=VERSION,
-            )
-            web = WebServer(
-                config, service, methods=methods, grpc_server=grpc_server, metrics=metrics, credential=self._credential
-            )
-            self._web = web
-            web.bind()
-            engine.background_tasks.release_of = network.release_of
+            methods = self._create_methods(config, engine, service, revision_times, metrics)
+            grpc_server = _create_grpc_server(config, engine, service, methods)
+            web = self._bind_client_ports(config, service, methods, grpc_server, metrics)
             engine.background_tasks.client_urls = config.advertised_client_urls(web.client_urls)
-            probe_seconds = limits.EMBEDDED_STALL_PROBE_SECONDS if self._is_standalone else limits.STALL_PROBE_SECONDS
-            monitor = Monitor(self._clock, probe_seconds)
-            runner = Runner(
-                engine,
-                assembly.data_dir.wal,
-                assembly.data_dir.snapshotter,
-                segment_positions=assembly.data_dir.segment_positions,
-                clock=self._clock,
-                monitor=monitor,
-                tick_seconds=config.heartbeat_interval / 1000,
-                slow_apply_seconds=config.warning_apply_duration,
-                crash_points=self._crash_points,
-                on_failure=partial(self._failed, web),
-                flush=grpc_server.flush,
-                take_in=grpc_server.process_batch,
-            )
-            self._runner = runner
-            metrics.add_source(node_samples(engine, monitor))
-            slow_requests = SlowRequests(engine, monitor)
-            service.times.slow_seconds = config.warning_unary_request_duration or limits.SLOW_REQUEST_SECONDS
-            service.times.on_slow = slow_requests.note
-            metrics.add_source(slow_requests.samples)
-            metrics.add_source(service.times.samples)
+
+            # 4. Connect the engine to the disk and the peers, and run it until it has caught up with a leader.
+            monitor = self._create_monitor(config, engine, service, metrics)
             metrics.add_source(network.samples)
             metrics.add_source(expiries.samples)
-            machine = engine.machine
-            network.start(
-                Identity(service.cluster_id, service.member_id, config.initial_advertise_peer_urls),
-                runner.receiver,
-                Pages(
-                    lambda: encode_members(machine.membership.members()),
-                    lambda: service.healthy(True, frozenset()),
-                    lambda: machine.membership.cluster_version,
-                ),
-                is_removed=lambda member_id: machine.membership.is_removed(member_id),
-                on_removed=runner.end_removed,
-            )
-            engine.register_call(leader_calls.KNOWS_SETTINGS, lambda payload, done: done(b""))
-            if self._cluster_manager is not None:
-                self._cluster_manager.start(config, engine, network, metrics, runner.end_removed)
-                self._cluster_manager.watch_for_clones(config, engine, runner.receiver.fence)
-            else:
-                machine.settings_listeners.append(self._start_manager_if_needed)
-                self._start_manager_if_needed()
+            runner = self._create_runner(config, assembly, monitor, web, grpc_server)
+            self._connect_to_peers(config, engine, service, network, runner, metrics)
             checks = CorruptionChecks(engine, config.request_timeout_seconds)
-            runner.start()
-            waiting = asyncio.create_task(_report_waiting(config))
-            try:
-                await runner.ready
-                if self._cluster_manager is not None:
-                    await self._cluster_manager.finish_bootstrap()
-            finally:
-                waiting.cancel()
+            await self._run_until_ready(config, runner)
             await bump_revision(engine)
-            if config.initial_corrupt_check:
-                await checks.check_before_serving()
-            compact_check_seconds = config.compact_hash_check_time if config.compact_hash_check else 0.0
-            comparing = checks.watch(config.corrupt_check_time, compact_check_seconds)
-            self._checking = start_background_task(comparing, "checks for data corruption")
-            if config.backup_dir:
-                from kvserver.node.scheduled_backups import Backups
 
-                backups = Backups(
-                    Path(config.backup_dir),
-                    config.name,
-                    owner=assembly.data_dir.pairing.random_id,
-                    interval_seconds=config.backup_interval,
-                    keep=config.backup_keep,
-                    snapshot=service.snapshot,
-                )
-                metrics.add_source(backups.samples)
-                self._backing_up = start_background_task(backups.run(), "creates scheduled backups")
+            # 5. Start the periodic tasks.
+            await self._start_corruption_checks(config, checks)
+            if config.backup_dir:
+                self._start_backups(config, assembly, service, metrics)
             self._indexing_times = start_background_task(revision_times.run(), "records revision timestamps")
+
+            # 6. Accept clients, unless the member has failed or was removed in the meantime.
             runner.check()
             if engine.knows_removed and self._given.join:
                 raise MemberRemovedError("the member was removed from the cluster during startup")
@@ -308,13 +205,43 @@ class Server:
         self._is_serving = True
         log.info("ready to serve client requests")
 
-    async def _open_member(self, credentials: Credentials, identity: bootstrap.Identity | None) -> Config:
+    async def _check_directories(self) -> None:
+        """Reject a data or backup directory that this server cannot use."""
+        # This check must precede opening the data directory. If the directory holds a backup that is waiting for
+        # its cluster to form, opening it would create an empty member there.
+        if self._is_standalone and (self.config.data_path / CLUSTER_FOLDER).exists():
+            raise _cluster_member_error(self.config)
+        if self.config.backup_dir:
+            from kvserver.node.scheduled_backups import check_before_start
+
+            await check_before_start(Path(self.config.backup_dir))
+
+    async def _complete_config(self, *, was_removed: bool) -> bootstrap.Identity | None:
+        """Fill in what ``--join`` or ``--initial-cluster`` implies. With ``--join``, return any assigned identity."""
+        identity = None
+        if self._given.join:
+            self.config, identity = await self._load_cluster_manager().join(was_removed=was_removed)
+        elif self.config.initial_cluster:
+            self.config = await with_resolved_entry(self.config, is_restart=has_log(self._fs, self.config.wal_path))
+        return identity
+
+    async def _watch_certificates(self, credentials: Credentials) -> ExpiryWatch:
+        """Check the certificates' expiry dates now, and then periodically."""
+        expiries = ExpiryWatch(_tls_credentials(self.config, credentials))
+        # The first check precedes any contact with the peers, because an expired certificate makes that contact fail.
+        await expiries.poll()
+        self._watching = start_background_task(expiries.run(), "monitors certificate expiry")
+        return expiries
+
+    async def _open_member(
+        self, credentials: Credentials, identity: bootstrap.Identity | None
+    ) -> tuple[Config, Network, Assembly]:
         """Determine this member's identity, bind its peer ports and open its data directory.
 
         Peers are queried before listening. Otherwise, members that start together would wait for each other.
 
         Returns:
-            The configuration with the bound peer ports.
+            The configuration with the bound peer ports, the peer network, and the engine with its data directory.
         """
         config = self.config
         view = None if identity else await self._fetch_cluster_view(config, credentials)
@@ -330,14 +257,17 @@ class Server:
         network.bind()
         if not self._is_standalone:
             config = config.with_bound_peers(network.urls)
-        self._assembly = assemble(config, self._fs, self._rng, view, identity)
-        peer_urls = self._assembly.peer_urls
+        assembly = assemble(config, self._fs, self._rng, view, identity)
+        self._assembly = assembly
+        assembly.engine.transport = network
+        assembly.engine.background_tasks.release_of = network.release_of
+        peer_urls = assembly.peer_urls
         if peer_urls != config.initial_advertise_peer_urls:
             # The member's entry in --initial-cluster could not be confirmed through DNS, but the stored member list has
             # the same URLs, so the member advertises those.
             self.config = replace(self.config, initial_advertise_peer_urls=peer_urls)
             config = replace(config, initial_advertise_peer_urls=peer_urls)
-        return config
+        return config, network, assembly
 
     async def _fetch_cluster_view(self, config: Config, credentials: Credentials) -> ClusterView | None:
         """Fetch the cluster's membership from the peers, unless this member already knows it."""
@@ -350,6 +280,144 @@ class Server:
             if view is None or is_expected(config, view) or self._clock.monotonic() > deadline:
                 return view
             await asyncio.sleep(config.heartbeat_interval / 1000)
+
+    def _create_service(self, config: Config, engine: Engine, signed_tokens: SignedTokens | None) -> NodeService:
+        service = NodeService(
+            engine,
+            clock=self._clock,
+            rng=self._rng,
+            request_bytes_max=config.max_request_bytes,
+            txn_operations_max=config.max_txn_ops,
+            bcrypt_cost=config.bcrypt_cost,
+            signed_tokens=signed_tokens,
+            responses=_response_budget(engine.settings),
+        )
+        self._service = service
+        return service
+
+    def _load_revision_times(self, config: Config, assembly: Assembly, service: NodeService) -> RevisionTimes:
+        """Load the times at which past revisions were written, so that compaction by age continues after a restart."""
+        revision_times = RevisionTimes(
+            service, config.data_path / "member" / "times", assembly.data_dir.pairing.random_id
+        )
+        self._revision_times = revision_times
+        revision_times.load()
+        assembly.engine.background_tasks.compactor.restore(self._clock.monotonic(), revision_times.ages())
+        return revision_times
+
+    def _create_methods(
+        self, config: Config, engine: Engine, service: NodeService, revision_times: RevisionTimes, metrics: Metrics
+    ) -> _Methods:
+        """Return the RPC handlers. A standalone server first checks that it is its cluster's only member."""
+        methods = build_methods(service) | time_methods(service, revision_times)
+        if self._is_standalone:
+            if len(engine.machine.membership.members()) > 1:
+                raise _cluster_member_error(config)
+            methods |= standalone_methods(service)
+        if config.metrics == "extensive":
+            times = CallTimes()
+            methods = times.timed(methods)
+            metrics.add_source(times.samples)
+        return methods
+
+    def _bind_client_ports(
+        self, config: Config, service: NodeService, methods: _Methods, grpc_server: GrpcServer, metrics: Metrics
+    ) -> WebServer:
+        web = WebServer(
+            config, service, methods=methods, grpc_server=grpc_server, metrics=metrics, credential=self._credential
+        )
+        self._web = web
+        web.bind()
+        return web
+
+    def _create_monitor(self, config: Config, engine: Engine, service: NodeService, metrics: Metrics) -> Monitor:
+        """Set up the member's metrics, and the detection of event loop stalls and slow requests."""
+        probe_seconds = limits.EMBEDDED_STALL_PROBE_SECONDS if self._is_standalone else limits.STALL_PROBE_SECONDS
+        monitor = Monitor(self._clock, probe_seconds)
+        metrics.add_source(node_samples(engine, monitor))
+        slow_requests = SlowRequests(engine, monitor)
+        service.times.slow_seconds = config.warning_unary_request_duration or limits.SLOW_REQUEST_SECONDS
+        service.times.on_slow = slow_requests.note
+        metrics.add_source(slow_requests.samples)
+        metrics.add_source(service.times.samples)
+        return monitor
+
+    def _create_runner(
+        self, config: Config, assembly: Assembly, monitor: Monitor, web: WebServer, grpc_server: GrpcServer
+    ) -> Runner:
+        """Create the runner, which drives the engine with the event loop, the clock and the disk."""
+        runner = Runner(
+            assembly.engine,
+            assembly.data_dir.wal,
+            assembly.data_dir.snapshotter,
+            segment_positions=assembly.data_dir.segment_positions,
+            clock=self._clock,
+            monitor=monitor,
+            tick_seconds=config.heartbeat_interval / 1000,
+            slow_apply_seconds=config.warning_apply_duration,
+            crash_points=self._crash_points,
+            on_failure=partial(self._failed, web),
+            flush=grpc_server.flush,
+            take_in=grpc_server.process_batch,
+        )
+        self._runner = runner
+        return runner
+
+    def _connect_to_peers(
+        self, config: Config, engine: Engine, service: NodeService, network: Network, runner: Runner, metrics: Metrics
+    ) -> None:
+        """Start serving the peer ports, and start the cluster manager if this cluster needs one."""
+        machine = engine.machine
+        network.start(
+            Identity(service.cluster_id, service.member_id, config.initial_advertise_peer_urls),
+            runner.receiver,
+            Pages(
+                lambda: encode_members(machine.membership.members()),
+                lambda: service.healthy(True, frozenset()),
+                lambda: machine.membership.cluster_version,
+            ),
+            is_removed=lambda member_id: machine.membership.is_removed(member_id),
+            on_removed=runner.end_removed,
+        )
+        engine.register_call(leader_calls.KNOWS_SETTINGS, lambda payload, done: done(b""))
+        if self._cluster_manager is not None:
+            self._cluster_manager.start(config, engine, network, metrics, runner.end_removed)
+            self._cluster_manager.watch_for_clones(config, engine, runner.receiver.fence)
+        else:
+            machine.settings_listeners.append(self._start_manager_if_needed)
+            self._start_manager_if_needed()
+
+    async def _run_until_ready(self, config: Config, runner: Runner) -> None:
+        """Start the engine, and wait until the cluster has a leader and this member has caught up."""
+        runner.start()
+        waiting = asyncio.create_task(_report_waiting(config))
+        try:
+            await runner.ready
+            if self._cluster_manager is not None:
+                await self._cluster_manager.finish_bootstrap()
+        finally:
+            waiting.cancel()
+
+    async def _start_corruption_checks(self, config: Config, checks: CorruptionChecks) -> None:
+        if config.initial_corrupt_check:
+            await checks.check_before_serving()
+        compact_check_seconds = config.compact_hash_check_time if config.compact_hash_check else 0.0
+        comparing = checks.watch(config.corrupt_check_time, compact_check_seconds)
+        self._checking = start_background_task(comparing, "checks for data corruption")
+
+    def _start_backups(self, config: Config, assembly: Assembly, service: NodeService, metrics: Metrics) -> None:
+        from kvserver.node.scheduled_backups import Backups
+
+        backups = Backups(
+            Path(config.backup_dir),
+            config.name,
+            owner=assembly.data_dir.pairing.random_id,
+            interval_seconds=config.backup_interval,
+            keep=config.backup_keep,
+            snapshot=service.snapshot,
+        )
+        metrics.add_source(backups.samples)
+        self._backing_up = start_background_task(backups.run(), "creates scheduled backups")
 
     async def stop(self) -> None:
         """Stop serving, cancel background tasks and close the WAL. Idempotent."""
@@ -549,6 +617,18 @@ def _tls_credentials(config: Config, peers: Credentials) -> list[Credentials]:
     if any(address_of(url).secure for url in (*config.listen_peer_urls, *config.initial_advertise_peer_urls)):
         sides.append(peers)
     return sides
+
+
+def _create_grpc_server(config: Config, engine: Engine, service: NodeService, methods: _Methods) -> GrpcServer:
+    shares = RequestShares.of(engine.settings.memory_bytes)
+    requests = RequestBudget(shares, asyncio.get_running_loop().call_later, engine.in_flight_bytes)
+    return GrpcServer(
+        methods,
+        limits=_wire_limits(config, shares.window_bytes),
+        budget=service.responses,
+        requests=requests,
+        caller_header=VERSION,
+    )
 
 
 def _response_budget(settings: EngineSettings) -> ResponseBudget:
