@@ -58,7 +58,8 @@ _URGENT_MESSAGES = frozenset(
 
 def _is_urgent(message: Message) -> bool:
     """Return whether a message may overtake entries. Periodic heartbeats may not: they pace the retransmissions."""
-    return message.type in _URGENT_MESSAGES or (message.force and message.type is MessageType.HEARTBEAT)
+    starts_read_round = message.force and message.type is MessageType.HEARTBEAT
+    return starts_read_round or message.type in _URGENT_MESSAGES
 
 
 class Network:

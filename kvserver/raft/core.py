@@ -342,9 +342,10 @@ class Raft:
         """
         kind = message.type
         if kind is MessageType.VOTE or kind is MessageType.PRE_VOTE:
+            is_leadership_transfer = message.force
             if (
                 self.config.check_quorum
-                and not message.force
+                and not is_leadership_transfer
                 and self.leader_id
                 and self._election_elapsed < self.config.election_ticks
             ):
@@ -571,7 +572,7 @@ class Raft:
             if self.role is Role.PRE_CANDIDATE:
                 self._ask_for_pre_votes()
         else:
-            self._ask_for_votes(force=transfer)
+            self._ask_for_votes(transfer=transfer)
 
     def _ask_for_pre_votes(self) -> None:
         log = self.log
@@ -582,11 +583,11 @@ class Raft:
         # Draw a new timeout, so that a split vote does not repeat (paper 5.2).
         self._draw_election_timeout()
 
-    def _ask_for_votes(self, *, force: bool) -> None:
+    def _ask_for_votes(self, *, transfer: bool) -> None:
         self._become_candidate()
         log = self.log
         for member in self._voters_but_self():
-            self._promise(MessageType.VOTE, member, index=log.last, log_term=log.last_term, force=force)
+            self._promise(MessageType.VOTE, member, index=log.last, log_term=log.last_term, force=transfer)
 
     def _draw_election_timeout(self) -> None:
         ticks = self.config.election_ticks
@@ -672,7 +673,7 @@ class Raft:
             if self.role is Role.CANDIDATE:
                 self._become_leader()
             else:
-                self._ask_for_votes(force=False)
+                self._ask_for_votes(transfer=False)
 
     def _on_timeout_now(self, message: Message) -> None:
         if self.role is not Role.FOLLOWER or not self._is_promotable():
@@ -709,7 +710,8 @@ class Raft:
     def _on_append(self, message: Message) -> None:
         self._follow(message.from_id)
         log = self.log
-        if message.force and not message.entries and log.matches(message.index, message.log_term):
+        is_commit_update = message.force and not message.entries
+        if is_commit_update and log.matches(message.index, message.log_term):
             # The leader only announces a new commit index, and the matching term shows that the logs agree up to
             # `message.index`. No response is needed, because the appends of those entries are acknowledged separately.
             log.commit_to(min(message.commit, message.index))
@@ -746,9 +748,10 @@ class Raft:
         # later overwritten, which must not be committed. Leaders of release 0.3.0 send 0 as that term.
         if commit > log.last or (commit > log.offset and message.log_term not in (0, log.term(commit))):
             raise RolledBackError(f"this member's log lacks entry {commit}, which it acknowledged to member {leader:x}")
+        may_overtake = message.force
         # A heartbeat that may overtake appends can arrive although the appends are stuck. It must not reset the
         # election timer, or a leader that cannot replicate would never be replaced.
-        if not message.force:
+        if not may_overtake:
             self._follow(leader)
         self._witness(leader, Acknowledged(message.term, True, message.index))
         self.leader_commit_index = max(self.leader_commit_index, message.index)
@@ -756,7 +759,7 @@ class Raft:
         log.commit_to(commit)
         self._messages.append(
             Message(
-                MessageType.HEARTBEAT_RESPONSE, leader, self.id, self.term, force=message.force, context=message.context
+                MessageType.HEARTBEAT_RESPONSE, leader, self.id, self.term, force=may_overtake, context=message.context
             )
         )
 
@@ -820,6 +823,7 @@ class Raft:
         size = 0
         if start <= last:
             entries, size = log.slice_bounded(start, last + 1, config.message_bytes_max, ENTRY_OVERHEAD_BYTES)
+        is_commit_update = not entries and progress.state is ProgressState.REPLICATE and not progress.maybe_lost
         self._messages.append(
             Message(
                 MessageType.APPEND,
@@ -829,7 +833,7 @@ class Raft:
                 index=previous,
                 log_term=log.term(previous),
                 commit=log.commit,
-                force=not entries and progress.state is ProgressState.REPLICATE and not progress.maybe_lost,
+                force=is_commit_update,
                 entries=entries,
             )
         )
@@ -987,8 +991,9 @@ class Raft:
         progress.recent_active = True
         progress.silent_ticks = 0
         progress.heartbeats += 1
+        may_have_overtaken = message.force
         # If the heartbeat may have overtaken appends, those may still be in transit, and need no retransmission.
-        if not message.force:
+        if not may_have_overtaken:
             self._maybe_retransmit(progress)
         if message.context:
             acks = self._reads.acknowledge(message.from_id, message.context)

@@ -28,7 +28,8 @@ class CommitUpdates:
     def note_message(self, message: Message, now: int) -> None:
         """Record what a peer's message says about its clients."""
         if message.type is MessageType.APPEND_RESPONSE:
-            self._has_watchers[message.from_id] = message.force
+            has_watchers = message.force
+            self._has_watchers[message.from_id] = has_watchers
         elif message.type is MessageType.READ_INDEX:
             self.note_request(message.from_id, now)
 
@@ -40,7 +41,8 @@ class CommitUpdates:
         for message in messages:
             member_id = message.to_id
             is_awaited = self._has_watchers.get(member_id) or self._requested_at.get(member_id, 0) >= recent_since
-            if message.force and not is_awaited and message.type is MessageType.APPEND:
+            is_commit_update = message.force and message.type is MessageType.APPEND
+            if is_commit_update and not is_awaited:
                 deferred.append(message)
             else:
                 urgent.append(message)
@@ -54,4 +56,5 @@ def report_watchers(messages: list[Message]) -> None:
     """Mark a follower's acknowledgements, so that the leader sends it every commit immediately."""
     for message in messages:
         if message.type is MessageType.APPEND_RESPONSE:
+            # In an acknowledgement, `force` means that the follower has watchers.
             message.force = True
