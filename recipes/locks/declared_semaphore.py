@@ -59,7 +59,7 @@ class _OwnLimit(Permits):
 class _Permit(Contender):
     """A contender that also waits for the mutex whose keys have the prefix ``base``."""
 
-    _turn: _OwnLimit
+    _wait_rule: _OwnLimit
 
     def __init__(self, client: Client, base: bytes, session: Session, owner: str | bytes, limit: int) -> None:
         rule = _OwnLimit(base, limit)
@@ -67,19 +67,19 @@ class _Permit(Contender):
         self._base = base
 
     async def enter(self, seconds: float | None = None) -> bool:
-        return await super().enter(seconds) and not self._turn.may_follow_mutex
+        return await super().enter(seconds) and not self._wait_rule.may_follow_mutex
 
     async def enter_if_free(self) -> bool:
         if not await super().enter_if_free():
             return False
-        if self._turn.may_follow_mutex and await self._older_mutexes(Attempts(self._session).timeout):
+        if self._wait_rule.may_follow_mutex and await self._older_mutexes(Attempts(self._session).timeout):
             await self.leave()
             return False
         return True
 
     async def holders(self, most: int) -> list[KeyValue]:
         permits = await super().holders(most)
-        mutexes = await self._older_mutexes(HOLDERS_SECONDS) if self._turn.may_follow_mutex else []
+        mutexes = await self._older_mutexes(HOLDERS_SECONDS) if self._wait_rule.may_follow_mutex else []
         if not mutexes:
             return permits
         return [item for item in permits if item.create_revision < mutexes[0].create_revision] or mutexes[:1]
@@ -90,12 +90,12 @@ class _Permit(Contender):
         return mutexes or super().blockers_among(holders)
 
     async def is_blocked_by(self, keys: Set[bytes]) -> bool:
-        mutexes = await self._reliably(self._older_mutexes) if self._turn.may_follow_mutex else []
+        mutexes = await self._reliably(self._older_mutexes) if self._wait_rule.may_follow_mutex else []
         namespace = self._client.namespace
         return any(namespace + item.raw_key in keys for item in mutexes) or await super().is_blocked_by(keys)
 
     async def _take_turn(self) -> None:
-        if self._turn.may_follow_mutex:
+        if self._wait_rule.may_follow_mutex:
             await self._wait_for_mutex()
         await super()._take_turn()
 

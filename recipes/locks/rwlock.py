@@ -125,12 +125,12 @@ class ReadWriteSide(Acquirable[HeldLock]):
     ) -> None:
         super().__init__(client, what, **options)
         self._name = name
-        self._turn = turn
+        self._wait_rule = turn
         self._siblings = siblings
         siblings.add(self)
 
     def _contenders(self, session: Session) -> Sequence[Contender]:
-        return [Contender(self._client, self._name, session, self._owner, self._turn)]
+        return [Contender(self._client, self._name, session, self._owner, self._wait_rule)]
 
     def _hold(self, places: Sequence[Contender], session: Session) -> HeldLock:
         return HeldLock(places[0], session, what=self._what)

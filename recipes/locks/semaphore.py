@@ -74,10 +74,10 @@ class Semaphore(Acquirable[HeldPermit]):
         base = queue_prefix(name)
         self._permits_name = base + PERMITS.encode()
         self.permits = whole_number("permits", permits, most=PERMITS_MAX)
-        self._turn = Permits(queue_prefix(self._permits_name), permits, base + SIZE.encode(), what)
+        self._wait_rule = Permits(queue_prefix(self._permits_name), permits, base + SIZE.encode(), what)
 
     def _contenders(self, session: Session) -> Sequence[Contender]:
-        return [Contender(self._client, self._permits_name, session, self._owner, self._turn)]
+        return [Contender(self._client, self._permits_name, session, self._owner, self._wait_rule)]
 
     def _hold(self, places: Sequence[Contender], session: Session) -> HeldPermit:
         return HeldPermit(places[0], session, what=f"a permit of {self._what}")

@@ -195,8 +195,9 @@ class Topic:
         with Sending(self.name, headers, len(values)) as send:
             batch = self._batch(values, key, id, send.headers)
             send.id = batch.marker.removeprefix(self._keys.messages)
-            variants = "" if id is None else batch.marker
-            return await self._making_room(partial(self._publish, batch, variants, timeout))
+            # An earlier call may have stored an id that the caller chose. A generated id needs no check for that.
+            caller_id_key = "" if id is None else batch.marker
+            return await self._making_room(partial(self._publish, batch, caller_id_key, timeout))
 
     async def _making_room(self, write: Callable[[], Awaitable[T]]) -> T:
         """Call ``write``. If the store is full, apply the retention limits, and retry once if that freed space."""
@@ -208,13 +209,13 @@ class Topic:
                 raise
         return await write()
 
-    async def _publish(self, batch: _Batch, variants: str, timeout: float | timedelta | None) -> int:
+    async def _publish(self, batch: _Batch, caller_id_key: str, timeout: float | timedelta | None) -> int:
         seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
         while True:
             lease_id = await self._retention.bucket(timeout)
             since = await recent_revision(self._client, batch.marker, timeout)
             try:
-                offset = await self._commit(batch, variants, lease_id, since, seconds)
+                offset = await self._commit(batch, caller_id_key, lease_id, since, seconds)
             except LeaseNotFoundError:
                 if not lease_id:
                     raise
@@ -228,12 +229,12 @@ class Topic:
             await self._retention.published(len(batch.messages), batch.size)
             return offset
 
-    async def _commit(self, batch: _Batch, variants: str, lease_id: int, since: int, seconds: float) -> int:
+    async def _commit(self, batch: _Batch, caller_id_key: str, lease_id: int, since: int, seconds: float) -> int:
         """Store the messages at most once, and return their offset. ``since`` is a revision from before the call."""
         client = self._client
         deadline = now() + seconds
         failed = None
-        request = self._first_attempt(batch, variants, lease_id)
+        request = self._first_attempt(batch, caller_id_key, lease_id)
         try:
             response = await client._core.rpc.kv.txn(request, timeout=AttemptTimeout(seconds))
             if response.succeeded:
@@ -246,16 +247,16 @@ class Topic:
             self._puts(batch, lease_id),
             timeout=seconds_until(deadline),
             id=batch.id,
-            variants=variants,
+            variants=caller_id_key,
             verify=partial(published_at, client, self._keys, batch.marker, since, deadline),
             failed=failed,
         )
         assert offset is not None, "a publication has no conditions"
-        if variants:
+        if caller_id_key:
             await warn_if_id_was_reused(client, self._keys, batch.marker, [*batch.messages.values()], offset, deadline)
         return offset
 
-    def _first_attempt(self, batch: _Batch, variants: str, lease_id: int) -> TxnRequest:
+    def _first_attempt(self, batch: _Batch, caller_id_key: str, lease_id: int) -> TxnRequest:
         """Return the txn that stores the messages unless their id is already stored.
 
         This is a hot path (benchmark ``publish``), so it fills in the protobuf message directly.
@@ -264,12 +265,12 @@ class Topic:
         request = TxnRequest()
         # Even the first attempt needs this condition, because it may be delayed and arrive after its own retry.
         is_absent = request.compare.add()
-        is_absent.key = namespace + to_bytes(variants or next(iter(batch.messages)))
+        is_absent.key = namespace + to_bytes(caller_id_key or next(iter(batch.messages)))
         is_absent.target = _CREATE
         is_absent.create_revision = 0
         # Metadata is a suffix of the key, so a message with the caller's id but other headers has a different key. That
         # message is a duplicate too.
-        if variants:
+        if caller_id_key:
             below = is_absent.key + b"/"
             request.compare.add(key=below, range_end=prefix_end(below), target=_CREATE, create_revision=0)
         for note in self._retention.bucket_puts(lease_id, len(batch.messages)):
