@@ -130,7 +130,9 @@ class ProcessList:
             raise LookupError(f"{self._store.key} lists no PID {pid} on {host}: 'config status' shows its processes")
         unleased = [one for one in named if not one.report.has_lease]
         if not unleased:
-            raise LookupError(f"PID {pid} on {host} has a lease: if it was killed, wait until the lease expires")
+            raise LookupError(
+                f"PID {pid} on {host} still seems to be running: if it was killed, retry after its lease has expired"
+            )
         # In a container, a replacement often has the same host name and PID as the process that was killed.
         killed = [one for one in unleased if one.status.state == "pending"] or unleased
         for process in killed:
