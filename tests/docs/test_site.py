@@ -147,6 +147,9 @@ def test_docs_site_search_ranks_a_method_of_service_first(browser: Browser, site
         ("take a lock", "tutorials/locks.html"),
         ("use existing etcd", "how-to/migrate-to-or-from-etcd.html#use-an-existing-etcd"),
         ("start when cluster is down", "explanation/failures.html#start-a-service-when-the-cluster-is-down"),
+        ("filelock", "reference/locks.html#coming-from-filelock-redis-py-or-kazoo"),
+        ("acquire release", "reference/locks.html#acquire-and-release"),
+        ("non-blocking lock", "reference/locks.html#non-blocking-locks"),
         ("break a lock", "how-to/on-call.html#break-a-lock"),
     ],
 )

@@ -17,6 +17,7 @@ from unittest.mock import Mock
 import anyio
 import pytest
 from asgiref.sync import sync_to_async
+from tornado.concurrent import run_on_executor
 
 from recipes import AcquireTimeoutError, Client, HeldLock, Lock, Service, SessionLostError, sync
 from recipes.service.declarations import lock_cancellation
@@ -231,6 +232,40 @@ def test_thread_of_a_shielded_function_keeps_its_lock_for_longer_than_the_ttl(ma
         asyncio.run(main())
     assert waits == ["timed out"]
     assert not logged()
+
+
+@pytest.mark.parametrize("shuts_down", [False, True])
+def test_shield_covers_run_on_executor_unless_the_loop_shuts_down(make, store, logged, shuts_down):
+    has_begun, may_finish = threading.Event(), threading.Event()
+    holders = []
+
+    class Handler:
+        executor = ThreadPoolExecutor()
+
+        @run_on_executor
+        def write(self):
+            has_begun.set()
+            may_finish.wait(SECONDS_MAX)
+            holders.extend(sync.Lock(store, "x").holder() for _ in range(5))
+
+        @make().locked("x", shield=True)
+        async def post(self):
+            await self.write()
+
+    async def main():
+        request = asyncio.create_task(Handler().post())
+        await eventually(has_begun.is_set)
+        if not shuts_down:
+            request.cancel()
+            await run_ready_tasks()
+            may_finish.set()
+            await asyncio.wait({request})
+
+    with Handler.executor:
+        asyncio.run(main())
+        may_finish.set()
+    assert bool(holders[-1]) is not shuts_down
+    assert len(logged()) == shuts_down
 
 
 def test_shielded_functions_share_one_search_of_the_heap_when_the_loop_shuts_down(make, monkeypatch):
