@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import pytest
 
+from recipes import Client
 from recipes.client.transport.endpoints import Endpoint, parse_endpoints
 
 
@@ -37,3 +38,25 @@ def test_parse_endpoints_rejects_a_malformed_address(text: str) -> None:
 def test_parse_endpoints_rejects_a_numeric_host(text: str) -> None:
     with pytest.raises(ValueError, match=r'has a number for a host.*"127\.0\.0\.1:39769"'):
         parse_endpoints(text)
+
+
+@pytest.mark.parametrize("password", ["xyz", "xyz,xyz", "xyz xyz", "xyz@xyz", "//xyz#xyz", "987,987", "[xyz]:xyz"])
+@pytest.mark.parametrize(
+    "form", ["http://ada:{}@a:1", "ada:x{}@a", "redis://:{}@a", "http://b:2,https://ada:{0}@a:1 http://ada:{0}@c"]
+)
+def test_endpoint_with_a_login_is_rejected_without_showing_the_password(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, form: str, password: str
+) -> None:
+    monkeypatch.setenv("KVCTL_ENDPOINTS", form.format(password))
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", "other:1")
+    with pytest.raises(ValueError, match=r':<secret>@a.* is invalid: write "host:port".*KVCTL_USER') as raised:
+        Client.from_env()
+    for message in (str(raised.value), *caplog.messages):
+        assert "xyz" not in message
+        assert "987" not in message
+
+
+@pytest.mark.parametrize("text", ["unix:///run/user@1/kv.sock", "embedded:/home/ada@shop/data"])
+def test_path_of_an_endpoint_may_contain_an_at_sign(text: str) -> None:
+    (endpoint,) = Client(text)._core.config.endpoints
+    assert "@" in str(endpoint)
