@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import re
 import shlex
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, create_model
 
 from recipes._tools.ctl.cli import main
 from recipes.sync import Client, HotConfig
@@ -86,6 +87,23 @@ def test_update_stores_the_documents_in_the_comments(kv: Client, models: dict[st
     stored = kv.get("config/shop")
     assert stored is not None
     assert stored.json() == json.loads(after) | json.loads(f"{{{added}}}")
+
+
+def test_secret_that_a_property_expands_is_never_stored(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MAIL_KEY", "s3cret")
+    names: dict[str, Any] = {"BaseModel": BaseModel, "os": os, "__name__": "shop"}
+    exec(compile(sample("placeholders-for-secrets"), "shop.py", "exec", dont_inherit=True), names)
+    provider = names["Provider"]
+    model: Any = create_model("Settings", mail=(provider, provider()), spare=(provider, provider()))
+    with HotConfig(kv, "config/shop", model=model, default=model()) as settings:
+        settings.update(mail=provider(key="$MAIL_KEY"))
+        current = settings.wait_for(lambda now: now.mail.expanded_key == "s3cret", timeout=SECONDS)
+        settings.update(spare=current.mail.model_dump())
+        settings.store.publish(current)
+        settings.publish(current.model_copy(update={"spare": current.mail}))
+        documents = [version.document for version in settings.store.history()]
+    assert [document.count("$MAIL_KEY") for document in documents] == [2, 1, 2, 1]
+    assert "s3cret" not in str(documents)
 
 
 def test_base_is_merged_and_an_overridden_edit_warns(kv: Client, endpoint: str, models: dict[str, Any]) -> None:
