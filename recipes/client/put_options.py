@@ -36,7 +36,6 @@ from kvserver.proto.conventions import prefix_end
 from recipes._base.arguments import duration, in_seconds
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.loop_bypass import to_loop
-from recipes.client.internals import outage_note
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import AttemptTimeout, Retry
@@ -199,7 +198,8 @@ class _PutCall:
                 await turn.acquire()
         except TimeoutError:
             raise DeadlineExceededError(
-                f"the write was not sent: another put of this key is still in flight{outage_note(self._client)}"
+                "the write was not sent: another put of this key is still in flight"
+                + self._client._core.channel.outage_note
             ) from None
         try:
             result = await self._create(creates)

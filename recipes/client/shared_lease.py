@@ -22,7 +22,6 @@ from weakref import WeakKeyDictionary
 from kvserver.errors import Code, LeaseExistsError
 from recipes._base.arguments import in_seconds
 from recipes.client.event_loops.loop_bypass import on_calling_thread, to_loop
-from recipes.client.internals import outage_note
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import AttemptTimeout
@@ -137,7 +136,9 @@ class SharedLease:
         except TimeoutError:
             if not limit.expired():
                 raise
-            raise DeadlineExceededError(f"no lease was granted in {seconds:.1f} s{outage_note(self._client)}") from None
+            raise DeadlineExceededError(
+                f"no lease was granted in {seconds:.1f} s" + self._client._core.channel.outage_note
+            ) from None
 
     async def verified(
         self, *, prepare: Callable[[int], Awaitable[None]] | None = None, timeout: float | timedelta | None = None
