@@ -1,0 +1,66 @@
+"""``python -m tests.bench.growth``: each operation's cost at two sizes. Exits with 1 if a ratio exceeds its limit."""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import logging
+import os
+import sys
+import traceback
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.bench.growth import channel_layer, discovery, locks, pubsub, settings
+from tests.bench.growth.row import FACTOR, Row
+from tests.bench.growth.trial import Trial
+from tests.campaigns.engine_model import seams
+
+ROWS = [*discovery.ROWS, *locks.ROWS, *pubsub.ROWS, *settings.ROWS, *channel_layer.ROWS]
+
+WARM_UP_SIZE = 4
+
+
+def check(row: Row, folder: Path) -> bool:
+    """Print a row's costs, and return whether they are within its limits."""
+    # Imports on first use would add to the cost of the smaller size, and so hide growth.
+    Trial(row, folder).run(WARM_UP_SIZE)
+    costs = [Trial(row, folder).run(size) for size in (row.size, FACTOR * row.size)]
+    cells = [row.name, f"{row.size:,}", "bytes" if row.counts_bytes else "calls"]
+    has_passed = True
+    for small, large, limit in zip(*costs, (row.limit, row.limit, row.requests_limit), strict=True):
+        ratio = max(1, large) / max(1, small)
+        has_passed &= ratio <= limit
+        cells.append(f"{small:,} x {ratio:.1f}" + ("" if ratio <= limit else " (missed)"))
+    print("|", " | ".join([*cells, f"{row.limit}, {row.requests_limit}", row.reason]), "|", flush=True)
+    return has_passed
+
+
+def main() -> int:
+    """Print the table; return the exit code."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", default="", help="measure only the rows whose names contain this text")
+    only = parser.parse_args().only
+    rows = [row for row in ROWS if only in row.name]
+    if not rows:
+        parser.error(f"no row's name contains {only!r}")
+    # The hash seed decides the order of sets.
+    if os.environ.get("PYTHONHASHSEED") != "0":
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    gc.disable()
+    logging.root.addHandler(logging.NullHandler())
+    print("| operation | size | unit | library | server | requests | limits of work and requests | reason |")
+    print("|---|--:|---|--:|--:|--:|--:|---|")
+    with TemporaryDirectory() as folder:
+        seams.install()
+        missed = [row for row in rows if not check(row, Path(folder))]
+    return int(bool(missed))
+
+
+if __name__ == "__main__":
+    # Skip the library's exit hooks, which would wait for loops that no longer run.
+    try:
+        os._exit(main())
+    except Exception:
+        traceback.print_exc()
+        os._exit(1)
