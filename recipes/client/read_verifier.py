@@ -11,11 +11,14 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from typing import TYPE_CHECKING
 
 from kvserver.proto import kv_pb2, rpc_pb2
 from recipes.client.lease_clock import now
-from recipes.client.transport.rpc import Rpc
 from recipes.errors import ClientError
+
+if TYPE_CHECKING:
+    from recipes.client.transport.rpc import Rpc
 
 TXN_READS_MAX = 128
 """The servers' default limit of operations in a txn."""
