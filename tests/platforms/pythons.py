@@ -199,7 +199,7 @@ def _fetch(prefix: Path, version: str, *options: str) -> None:
     _run("micromamba", "create", "--yes", "--channel=conda-forge", f"--prefix={prefix}", *options, f"python={version}")
 
 
-def _install(*where: str, extras: str = "[dev]") -> None:
+def _install(*where: str, extras: str = "[dev,frameworks]") -> None:
     _run(sys.executable, "-m", "uv", "pip", "install", *where, "--editable", f"{ROOT}{extras}")
 
 

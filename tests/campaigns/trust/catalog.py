@@ -75,7 +75,7 @@ _OTHER_PLATFORMS = [
         "[Windows](#windows), under Wine: a few tests",
         "python -m tests.platforms windows --short",
         needs=("micromamba", "wine", "x86_64-w64-mingw32-ld"),
-        expected_skips=("Windows ", "needs Linux for "),
+        expected_skips=("Windows ", "needs Linux for ", "cannot create a PID namespace"),
     ),
 ]
 
@@ -171,7 +171,7 @@ CAMPAIGNS = [
         "A cluster heals after partitions and lost, rolled-back or cloned disks",
         "python -m tests.cluster.trials",
         Lane.WAITING,
-        needs=("root", "ip"),
+        needs=("root", "unshare", "ip"),
     ),
     Step(
         "fuzz",
