@@ -184,3 +184,22 @@ def test_kvserver_restore_keeps_a_source_that_it_has_staged_before() -> None:
     with pytest.raises(DataDirError, match=f"would delete {staged}"):
         stage(ClusterDir(Path("data")), staged, None)
     assert staged.read_bytes() == BACKUP
+
+
+def test_restore_reports_an_unreadable_data_directory_as_etcd_does() -> None:
+    os.mkdir("data")
+    denied = PermissionError(errno.EACCES, "Permission denied")
+    real_stat = os.stat
+
+    # A directory's mode would not restrict root, so the test simulates the errors.
+    def stat(path: Path, *, follow_symlinks: bool = True) -> os.stat_result:
+        if Path("data") in Path(path).parents:
+            raise denied
+        return real_stat(path, follow_symlinks=follow_symlinks)
+
+    with (
+        pytest.raises(DataDirError, match='data-dir "data" not empty or could not be read'),
+        mock.patch("os.stat", stat),
+        mock.patch("os.listdir", side_effect=denied),
+    ):
+        restore()

@@ -106,7 +106,8 @@ class Staging:
 
     def _has_uncommitted_log(self) -> bool:
         """Return whether the log is at its target, while the ``member`` that it is paired with is not."""
-        if (self._data_target / "member").exists():
+        # Unlike the methods of Path, os.path.isdir does not raise in an unreadable directory, which `prepare` reports.
+        if not os.path.isdir(self.data_path / "member") or (self._data_target / "member").exists():
             return False
         marks = (self.data_path / "member").glob(_MARKS)
         is_paired = any((self._wal_target / mark.name).exists() for mark in marks)
