@@ -63,7 +63,7 @@ def executable_of(version: str) -> Path:
 def of_version(version: str) -> Interpreter:
     """Return a Python version with the packages that developers have."""
     python = executable_of(version)
-    _install(f"--python={python}", _CONSTRAINTS)
+    _install(f"--python={python}", _CONSTRAINTS, extras="[dev,frameworks]")
     return Interpreter((str(python),), os.environ)
 
 
@@ -99,7 +99,9 @@ def _pinned(name: str, versions: Mapping[str, str]) -> Interpreter:
     (home / "overrides.txt").write_text("\n".join(overrides))
     (home / "constraints.txt").write_text("\n".join(pins.values()))
     python = home / "venv" / "bin" / "python"
-    _install(f"--python={python}", f"--overrides={home / 'overrides.txt'}", f"--constraints={home / 'constraints.txt'}")
+    limits = f"--overrides={home / 'overrides.txt'}", f"--constraints={home / 'constraints.txt'}"
+    # The whole extra "frameworks" cannot be installed here, because its Flask excludes the oldest Jinja.
+    _install(f"--python={python}", *limits, "fastapi", "uvicorn", "gunicorn")
     # The anyio that suits the oldest typing-extensions has a pytest plugin that no longer loads. No test needs it.
     return Interpreter((str(python),), {**os.environ, "PYTEST_ADDOPTS": "-p no:anyio"})
 
@@ -199,7 +201,7 @@ def _fetch(prefix: Path, version: str, *options: str) -> None:
     _run("micromamba", "create", "--yes", "--channel=conda-forge", f"--prefix={prefix}", *options, f"python={version}")
 
 
-def _install(*where: str, extras: str = "[dev,frameworks]") -> None:
+def _install(*where: str, extras: str = "[dev]") -> None:
     _run(sys.executable, "-m", "uv", "pip", "install", *where, "--editable", f"{ROOT}{extras}")
 
 
