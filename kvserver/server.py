@@ -228,7 +228,8 @@ class Server:
     async def _watch_certificates(self, credentials: Credentials) -> ExpiryWatch:
         """Check the certificates' expiry dates now, and then periodically."""
         expiries = ExpiryWatch(_tls_credentials(self.config, credentials))
-        # The first check precedes any contact with the peers, because an expired certificate makes that contact fail.
+        # The first check must not wait for the rest of the startup. With an expired certificate, the member cannot
+        # reach its peers, and the log has to say why.
         await expiries.poll()
         self._watching = start_background_task(expiries.run(), "monitors certificate expiry")
         return expiries

@@ -117,7 +117,7 @@ class Store(Versions):
         return (count and options.fetched_of(count)) + changes
 
     def records(self, key: bytes, range_end: bytes) -> list[bytes]:
-        """Return all current records of a multi-key range, in one step. Hot path: every lock's txn reads one."""
+        """Return all current records of a multi-key range, in one step. Hot path: each lock's txn compares a range."""
         if self._suspended:
             return self.range(key, range_end).kvs
         keys = self._order.range(key, exclusive_end(key, range_end))
@@ -214,8 +214,8 @@ class Store(Versions):
 
         If the reader cannot count the keys in advance, the whole range is read in order to count them.
         """
-        # A read within a txn sees that txn's writes, at a revision that the store has not reached yet. Such a read must
-        # not use the caches.
+        # Once a txn has written, its reads see those writes at a revision that the store has not reached yet. Such a
+        # read must not use the caches.
         is_committed = reader.revision <= self.revision
         count = yield from reader.count()
         yield

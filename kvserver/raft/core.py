@@ -716,7 +716,7 @@ class Raft:
             # `message.index`. No response is needed, because the appends of those entries are acknowledged separately.
             log.commit_to(min(message.commit, message.index))
             return
-        # This append starts among committed entries, which may have been compacted and can then not be compared.
+        # An append that starts among committed entries is not compared, because those may have been compacted.
         # Committed entries always match the leader's, so the leader can continue after them.
         if message.index < log.commit:
             self._promise(MessageType.APPEND_RESPONSE, message.from_id, index=log.commit)

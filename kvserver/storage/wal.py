@@ -121,9 +121,9 @@ class Wal:
         self._options = options
         self._headers = headers
         self._resume_points: dict[int, set[tuple[int, int]]] = {}
-        """For each segment, the (offset, chained CRC) pairs that a replay has verified.
+        """For each segment, some of the offsets that a replay has verified, each with the chained CRC at that offset.
 
-        A later replay resumes from the nearest pair instead of reading the segment from its start.
+        A later replay resumes from the last one before its start position, instead of reading the whole segment.
         """
         self.bytes_written = 0
         """Bytes of frames written since the log was opened."""

@@ -78,8 +78,9 @@ class Handler(Generic[T]):
         timeout: Seconds per attempt, or None for no limit.
         prepare: Takes the item, and returns an async step to run before the function, or None. If the step returns
             False, the function is skipped, and the item is acknowledged unless the step has settled it.
-        on_error: Called with a failure before it is logged. Returns True if it has settled the item itself, in which
-            case the failure is not logged.
+        on_error: Called with a failure before it is logged, and may settle the item. If it returns True, the attempt
+            neither logs the failure nor settles the item. It may also settle the item and return False, so that the
+            failure is still logged.
     """
 
     function: Callable[[T], object]
@@ -456,7 +457,7 @@ class Attempt(Generic[T]):
             self.trace.failed(asyncio.CancelledError())
 
     async def _recover_or_report(self, error: Exception) -> bool:
-        """Pass a failure to ``on_error``, and return whether that has settled the item.
+        """Pass a failure to ``on_error``, and return whether that leaves nothing to log or settle.
 
         Otherwise the failure is logged immediately, because settling the item may take a long time.
         """
