@@ -153,10 +153,8 @@ class Redactor:
             joined = re.fullmatch(r"(.+?)[:=](.+)", path[-1]) if path else None
             if joined and joined[1].casefold() in names:  # without a space, YAML reads {pin:12} as a name
                 texts.add(joined[2])
-        copied = [text for text in texts if len(text) >= COPY_CHARS_MIN]
-        for path, value in walk(plain):
-            if isinstance(value, str | int) and any(text in str(value) for text in copied):
-                places.add(path)
+        places.update(_copies(plain, texts))
+        for _, value in walk(plain):
             if isinstance(value, str):
                 texts.update(url_passwords(value))
         return _Secrets(plain, places, texts - {""})
@@ -224,6 +222,25 @@ class _Secrets:
 
     def _replace(self, text: str) -> str:
         return re.sub(self._pattern, HIDDEN, text) if self._pattern else text
+
+
+def _copies(plain: Json, secrets: Iterable[str]) -> Iterator[Path]:
+    """Yield the path of each value that contains a secret, unless that secret is too short to recognize.
+
+    >>> list(_copies({"key": "s3cret", "start": "s3cret!", "end": "a s3cret", "short": "pin"}, ["s3cret", "pin"]))
+    [('key',), ('start',), ('end',)]
+    """
+    # Searching each value for each secret would take quadratic time if every entry of a mapping has its own secret.
+    by_prefix: dict[str, set[str]] = {}
+    for secret in secrets:
+        if len(secret) >= COPY_CHARS_MIN:
+            by_prefix.setdefault(secret[:COPY_CHARS_MIN], set()).add(secret)
+    for path, value in walk(plain) if by_prefix else ():
+        text = str(value) if isinstance(value, str | int) else ""
+        pieces = {text[start : start + COPY_CHARS_MIN] for start in range(len(text) - COPY_CHARS_MIN + 1)}
+        groups = [by_prefix[piece] for piece in pieces if piece in by_prefix]
+        if any(text in group for group in groups) or any(secret in text for group in groups for secret in group):
+            yield path
 
 
 def _has_url_password(document: str, format: DocumentFormat) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import json
 from typing import Any
 from unittest.mock import Mock
@@ -9,7 +10,7 @@ from uuid import uuid4
 
 import pytest
 import yaml
-from pydantic import AliasChoices, BaseModel, Field, model_validator
+from pydantic import AliasChoices, BaseModel, Field, SecretStr, model_validator
 
 from recipes.config.documents.document import has_field, read_document
 from recipes.config.model.binding import Binding
@@ -108,3 +109,16 @@ def test_changing_parsed_yaml_does_not_affect_a_later_parse() -> None:
     # The model's validator changes its input too.
     for _ in range(2):
         assert load(document, format="yaml").model.legacy[0].zone == "eu"
+
+
+def test_unknown_fields_beside_secrets_take_a_linear_number_of_calls() -> None:
+    class Account(BaseModel):
+        key: SecretStr
+
+    def calls(count: int) -> int:
+        accounts = [{"key": f"live-key-{number}", "region": "eu-west-1"} for number in range(count)]
+        with cProfile.Profile() as profile:
+            assert len(load(accounts, list[Account]).unknown_fields) == count
+        return sum(entry.callcount for entry in profile.getstats() if "redaction.py" in str(entry.code))
+
+    assert calls(120) < 15 * calls(12)
