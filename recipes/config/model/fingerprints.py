@@ -28,7 +28,7 @@ _DEPTH_MAX = 6
 """Deeper values are left out, because a model may refer back to the one that contains it."""
 
 
-def _eq_owner(kind: type) -> Any:
+def _eq_owner(kind: Any) -> Any:
     """Return the class from which a type gets its ``__eq__``."""
     return next(base for base in kind.__mro__ if "__eq__" in vars(base))
 
