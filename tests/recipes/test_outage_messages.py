@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import socket
-import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -17,12 +19,14 @@ import pytest_asyncio
 
 import recipes
 from recipes import Client, sync
+from recipes._core.blocking import blocking_call
 from recipes.client.auth import Auth
 from recipes.client.cluster import Cluster
 from recipes.client.maintenance import Alarm, Maintenance
+from recipes.sync._proxy import wrap
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.timeouts import short_timeout, why_unavailable
-from tests.support.certificates import TestAuthority
+from tests.recipes.tls_front import Front
 from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -58,34 +62,6 @@ ARGUMENTS = {
 """A valid value for each required parameter."""
 
 
-class Front:
-    """A TLS endpoint in front of a node, which can stop listening or present another CA's certificate."""
-
-    def __init__(self, proxy: FaultProxy, directory: Path) -> None:
-        self.authority = TestAuthority(directory)
-        self._directory = directory
-        self._proxy = proxy
-        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self._context.set_alpn_protocols(["h2"])
-        self.port = free_port()
-        self.endpoint = f"127.0.0.1:{self.port}"
-
-    async def start(self) -> None:
-        self._present(self.authority)
-        self.server = await asyncio.start_server(self._proxy._accept, "127.0.0.1", self.port, ssl=self._context)
-
-    def _present(self, authority: TestAuthority) -> None:
-        pair = authority.server()
-        self._context.load_cert_chain(pair.cert, pair.key)
-
-    def fail(self, fault: str) -> None:
-        if fault == "wrong port":
-            self.server.close()
-        else:
-            self._present(TestAuthority(self._directory, "other"))
-        self._proxy.cut()
-
-
 @pytest_asyncio.fixture
 async def front(node: EmbeddedNode, tmp_path: Path) -> AsyncIterator[Front]:
     async with FaultProxy(node.endpoint) as proxy:
@@ -93,6 +69,22 @@ async def front(node: EmbeddedNode, tmp_path: Path) -> AsyncIterator[Front]:
         await front.start()
         yield front
         front.server.close()
+
+
+async def in_new_thread(call: Callable[[], object]) -> object:
+    with ThreadPoolExecutor(1) as pool:
+        return await asyncio.wrap_future(pool.submit(call))
+
+
+class ThroughProxy:
+    """Makes each call of an object's method through its blocking proxy, in a thread."""
+
+    def __init__(self, subject: object) -> None:
+        self._proxy = wrap(subject)
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[object]]:
+        method = getattr(self._proxy, name)
+        return lambda *arguments, **options: in_new_thread(partial(method, *wrap(arguments), **options))
 
 
 def timed_methods(cls: type) -> dict[str, Callable[..., Any]]:
@@ -106,12 +98,15 @@ def timed_methods(cls: type) -> dict[str, Callable[..., Any]]:
 def call_of(subject: object, method: Callable[..., Any]) -> Callable[[], Awaitable[object]]:
     _, *parameters = inspect.signature(method).parameters.values()
     required = [one.name for one in parameters if one.default is one.empty and one.kind is not one.VAR_POSITIONAL]
-    return lambda: method(subject, **{name: ARGUMENTS[name] for name in required}, timeout=TIMEOUT)
+    return lambda: getattr(subject, method.__name__)(**{name: ARGUMENTS[name] for name in required}, timeout=TIMEOUT)
 
 
-async def prepare_calls(svc: recipes.Service, stack: AsyncExitStack) -> dict[str, Callable[[], Awaitable[object]]]:
+async def prepare_calls(
+    svc: recipes.Service | sync.Service, kv: Client, stack: AsyncExitStack
+) -> dict[str, Callable[[], Awaitable[object]]]:
     """Open one object of each class while the store is reachable, and return a call of each method with a timeout."""
-    kv = svc.client
+    is_blocking = isinstance(svc, sync.Service)
+    api = ThroughProxy if is_blocking else lambda subject: subject
     enter = stack.enter_async_context
     cache = await enter(recipes.Cache(kv, "cache"))
     config = await enter(recipes.HotConfig(kv, "config", model=Settings, default=Settings()))
@@ -156,48 +151,60 @@ async def prepare_calls(svc: recipes.Service, stack: AsyncExitStack) -> dict[str
     for subject in subjects:
         for cls in type(subject).__mro__:
             if cls.__name__ in recipes.__all__ or cls in (Auth, Cluster, Maintenance):
-                calls |= {name: call_of(subject, method) for name, method in timed_methods(cls).items()}
+                calls |= {name: call_of(api(subject), method) for name, method in timed_methods(cls).items()}
 
     async def read(transaction: Any) -> None:
         await transaction.get("a")
 
     async def wait_for_update() -> None:
         with suppress(TimeoutError):
-            await registration.update(weight=3, timeout=TIMEOUT)
-        await registration.registered(timeout=TIMEOUT)
+            await api(registration).update(weight=3, timeout=TIMEOUT)
+        await api(registration).registered(timeout=TIMEOUT)
 
     async def exhaust_limiter() -> None:
         for _ in range(2):
-            await limiter.acquire(timeout=TIMEOUT)
+            await api(limiter).acquire(timeout=TIMEOUT)
 
     async def nothing() -> None: ...
 
     calls |= {
         "Client.scan": lambda: anext(kv.scan("a", timeout=TIMEOUT)),
-        "ConfigStore.stage": lambda: config.store.stage({}, percent=10, timeout=TIMEOUT),
-        "ConfigStore.widen": lambda: config.store.widen(percent=20, timeout=TIMEOUT),
-        "Counter.set": lambda: recipes.Counter(kv, "counter").set(1, timeout=TIMEOUT),
-        "DoubleBarrier.leave": lambda: entered.leave(timeout=TIMEOUT),
+        "ConfigStore.stage": lambda: api(config.store).stage({}, percent=10, timeout=TIMEOUT),
+        "ConfigStore.widen": lambda: api(config.store).widen(percent=20, timeout=TIMEOUT),
+        "Counter.set": lambda: api(recipes.Counter(kv, "counter")).set(1, timeout=TIMEOUT),
+        "DoubleBarrier.leave": lambda: api(entered).leave(timeout=TIMEOUT),
         "Election.lead": lambda: enter(recipes.Election(kv, "lead").lead(timeout=TIMEOUT)),
-        "HotConfig.publish": lambda: config.publish(Settings(), timeout=TIMEOUT),
-        "HotConfig.stage": lambda: config.stage(Settings(), percent=10, timeout=TIMEOUT),
+        "HotConfig.publish": lambda: api(config).publish(Settings(), timeout=TIMEOUT),
+        "HotConfig.stage": lambda: api(config).stage(Settings(), percent=10, timeout=TIMEOUT),
         # This call opens a connection of its own, which needs time to fail.
-        "Maintenance.move_leader": lambda: kv.maintenance.move_leader(1, timeout=3),
-        "Membership.open": lambda: group.join("new").open(timeout=TIMEOUT),
+        "Maintenance.move_leader": lambda: api(kv.maintenance).move_leader(1, timeout=3),
+        "Membership.open": lambda: api(group.join("new")).open(timeout=TIMEOUT),
         "Once": lambda: enter(recipes.Once(kv, "once", timeout=TIMEOUT)),
-        "Partitioner.open": lambda: recipes.Partitioner(kv, "new", 1).open(timeout=TIMEOUT),
-        "Queue.discard": lambda: queue.discard(item, timeout=TIMEOUT),
-        "Queue.hand_over": lambda: queue.hand_over(recipes.Queue(kv, "other"), timeout=TIMEOUT),
-        "Queue.revive": lambda: queue.revive(item, timeout=TIMEOUT),
+        "Partitioner.open": lambda: api(recipes.Partitioner(kv, "new", 1)).open(timeout=TIMEOUT),
+        "Queue.discard": lambda: api(queue).discard(item, timeout=TIMEOUT),
+        "Queue.hand_over": lambda: api(queue).hand_over(recipes.Queue(kv, "other"), timeout=TIMEOUT),
+        "Queue.revive": lambda: api(queue).revive(item, timeout=TIMEOUT),
         "RateLimiter.acquire": exhaust_limiter,
-        "Registration.open": lambda: registry.register("new", "127.0.0.1:1").open(timeout=TIMEOUT),
+        "Registration.open": lambda: api(registry.register("new", "127.0.0.1:1")).open(timeout=TIMEOUT),
         "Registration.registered": wait_for_update,
-        "Registration.update": lambda: registration.update(weight=2, timeout=TIMEOUT),
+        "Registration.update": lambda: api(registration).update(weight=2, timeout=TIMEOUT),
         "STM.run": lambda: recipes.STM(kv).run(read, timeout=TIMEOUT),
         "Service.limit": lambda: svc.limit("limit", 1, per=60, timeout=TIMEOUT).allow("a"),
         "Service.lock": lambda: enter(svc.lock("block", timeout=TIMEOUT)),
-        "Service.locked": svc.locked("function", timeout=TIMEOUT)(nothing),
+        "Service.locked": lambda: svc.locked("function", timeout=TIMEOUT)(nothing)(),
     }
+    if is_blocking:
+        client = svc.client
+        blocking_calls = {
+            "Client.scan": lambda: next(client.scan("a", timeout=TIMEOUT)),
+            "Election.lead": lambda: sync.Election(client, "lead").lead(timeout=TIMEOUT).__enter__(),
+            "Once": lambda: sync.Once(client, "once", timeout=TIMEOUT).__enter__(),
+            "STM.run": lambda: sync.STM(client).run(lambda transaction: transaction.get("a"), timeout=TIMEOUT),
+            "Service.limit": calls["Service.limit"],
+            "Service.lock": lambda: svc.lock("block", timeout=TIMEOUT).__enter__(),
+            "Service.locked": svc.locked("function", timeout=TIMEOUT)(lambda: None),
+        }
+        calls |= {name: partial(in_new_thread, call) for name, call in blocking_calls.items()}
     return {name: call for name, call in calls.items() if name not in HANDLER_TIMEOUTS}
 
 
@@ -209,26 +216,38 @@ async def message_of(call: Callable[[], Awaitable[object]]) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("package", [recipes, pytest.param(sync, marks=pytest.mark.release)], ids=["async", "blocking"])
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [("wrong port", "connection refused"), pytest.param("wrong CA", "certificate", marks=pytest.mark.release)],
 )
 async def test_every_call_with_a_timeout_names_the_endpoint_and_the_cause(
-    front: Front, namespace: str, monkeypatch: pytest.MonkeyPatch, fault: str, cause: str
+    front: Front, namespace: str, monkeypatch: pytest.MonkeyPatch, package: ModuleType, fault: str, cause: str
 ) -> None:
     monkeypatch.setenv("KVCTL_CACERT", str(front.authority.file))
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", f"{SECONDS_MAX}s")
-    svc = recipes.Service("shop", endpoints=f"https://{front.endpoint}", namespace=namespace)
-    async with svc.client as kv:
-        stack = AsyncExitStack()
-        calls = await prepare_calls(svc, stack)
-        front.fail(fault)
-        await eventually(lambda: cause in kv._core.channel.outage_note)
-        with short_timeout(kv, TIMEOUT):
-            async with stack:
-                messages = dict(zip(calls, await asyncio.gather(*map(message_of, calls.values())), strict=True))
-    exported = filter(inspect.isclass, (getattr(recipes, name) for name in recipes.__all__))
-    assert {name for cls in exported for name in timed_methods(cls)} - calls.keys() == HANDLER_TIMEOUTS
+    svc = package.Service("shop", endpoints=f"https://{front.endpoint}", namespace=namespace)
+    loop = asyncio.get_running_loop()
+
+    async def collect_messages(kv: Client) -> dict[str, str]:
+        async with kv:
+            stack = AsyncExitStack()
+            calls = await prepare_calls(svc, kv, stack)
+            loop.call_soon_threadsafe(front.fail, fault)
+            await eventually(lambda: cause in kv._core.channel.outage_note)
+            with short_timeout(kv, TIMEOUT):
+                async with stack:
+                    return dict(zip(calls, await asyncio.gather(*map(message_of, calls.values())), strict=True))
+
+    if package is sync:
+        # The objects behind blocking proxies belong to the library's background loop.
+        messages = await asyncio.to_thread(blocking_call.run, collect_messages(svc.client._inner))
+    else:
+        messages = await collect_messages(svc.client)
+    exported = filter(inspect.isclass, (getattr(package, name) for name in package.__all__))
+    untested = {name for cls in exported for name in timed_methods(cls)} - messages.keys()
+    # A blocking event returns False at its timeout, so it has no message.
+    assert untested - {"Event.wait"} == HANDLER_TIMEOUTS
     assert {name: text for name, text in messages.items() if front.endpoint not in text or cause not in text} == {}
 
 
