@@ -143,6 +143,8 @@ class ChannelConfig:
 
     def only(self, endpoint: str | Endpoint) -> ChannelConfig:
         """Return a copy of this configuration for a single endpoint."""
+        # The text of an endpoint has no scheme, so parsing it again would lose its TLS or its Unix socket.
+        endpoint = next((known for known in self.endpoints if str(known) == endpoint), endpoint)
         if isinstance(endpoint, str) and endpoint.startswith(EMBEDDED):
             endpoint = parse_address(endpoint)
         return replace(self, endpoints=(endpoint,) if isinstance(endpoint, Endpoint) else parse_endpoints(endpoint))

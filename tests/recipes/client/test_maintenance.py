@@ -7,13 +7,16 @@ import gc
 import hashlib
 import subprocess
 import warnings
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from recipes import Client, ClientError, UnavailableError
 from recipes.client.maintenance import DIGEST_BYTES
+from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.conftest import not_through_proxy
+from tests.recipes.tls_front import Front
 from tests.support.etcd import ETCDUTL, GenuineEtcd
 from tests.support.platforms import WINDOWS
 from tests.support.processes import refusing_port
@@ -46,6 +49,20 @@ async def test_member_list_of_a_single_node_has_the_member_id_that_status_report
     assert member.id == status.member_id
     assert not member.is_learner
     assert member.client_urls
+
+
+async def test_calls_to_one_member_keep_the_tls_of_an_https_endpoint(
+    node: EmbeddedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with FaultProxy(node.endpoint) as proxy:
+        front = Front(proxy, tmp_path)
+        monkeypatch.setenv("SSL_CERT_FILE", str(front.authority.file))
+        await front.start()
+        with closing(front.server):
+            async with Client(f"https://{front.endpoint}") as kv:
+                status = await kv.maintenance.status(str(kv.endpoints[0]))
+                assert status.is_leader
+                await kv.maintenance.move_leader(status.member_id)
 
 
 async def test_move_leader_raises_when_the_leader_is_unreachable() -> None:
