@@ -52,7 +52,7 @@ def split_user(user: str, password: str) -> tuple[str, str | None]:
     return name, password if colon else None
 
 
-def split_endpoints(text: str) -> list[str]:
+def split_endpoints(text: str, *, rejects_any_login: bool = False) -> list[str]:
     """Split an endpoint list on commas and spaces. A Unix socket path may contain spaces.
 
     ``embedded:PATH`` stands alone, and is returned with its absolute path.
@@ -60,35 +60,47 @@ def split_endpoints(text: str) -> list[str]:
     >>> split_endpoints("a:1, b:2 c:3,unix:///my dir/socket")
     ['a:1', 'b:2', 'c:3', 'unix:///my dir/socket']
 
+    Args:
+        rejects_any_login: Whether one endpoint with a login makes the list invalid, as it does for ``Client``.
+            Otherwise its password is hidden, and ``kvctl`` fails over from it as from any unreachable endpoint.
+
     Raises:
         ValueError: a host is a bare number; the resolver would read 2379 as the address 0.0.9.75. Or
-            an embedded endpoint has no path, or is one of several. Or an endpoint contains a login.
+            an embedded endpoint has no path, or is one of several. Or every endpoint contains a login.
     """
     if any(part.startswith(EMBEDDED) for part in text.replace(",", " ").split()):
         return [EMBEDDED + _data_dir(text.strip())]
-    parts = [part.strip() for part in text.split(",")]
-    # This is checked first, because a password with a comma or a space would appear in another error in pieces.
-    if any("@" in part and not part.startswith(_UNIX_SCHEMES) for part in parts):
-        raise ValueError(
-            f"endpoint {_hide_passwords(text)!r} is invalid: {ENDPOINT_HINT}; to log in, set KVCTL_USER=name:password, "
-            "or pass user= and password= to Client()"
-        )
     endpoints = []
-    for part in parts:
-        if part.startswith(_UNIX_SCHEMES):
-            endpoints.append(part)
+    for part in map(str.strip, text.split(",")):
+        endpoints += [part] if part.startswith(_UNIX_SCHEMES) else part.split()
+    # This is checked first, because a password with a comma or a space would appear in another error in pieces.
+    if any("@" in endpoint and not endpoint.startswith(_UNIX_SCHEMES) for endpoint in endpoints):
+        if rejects_any_login or not any(map(_is_address, endpoints)):
+            raise ValueError(
+                f"endpoint {_hide_passwords(text)!r} is invalid: {ENDPOINT_HINT}; to log in, set "
+                "KVCTL_USER=name:password, or pass user= and password= to Client()"
+            )
+        endpoints = [endpoint if _is_address(endpoint) else _hide_passwords(endpoint) for endpoint in endpoints]
+    for endpoint in endpoints:
+        if endpoint.startswith(_UNIX_SCHEMES):
             continue
-        for endpoint in part.split():
-            host, _, port = endpoint.rpartition("://")[2].rstrip("/").partition(":")
-            is_ipv6 = ":" in port
-            is_localhost = host == "0" and port != ""  # "0:2379" is common shorthand
-            if host.isdigit() and not is_ipv6 and not is_localhost:
-                raise ValueError(
-                    f'endpoint {endpoint!r} has a number for a host: write "host:port", '
-                    f'for example "127.0.0.1:{port or host}"'
-                )
-            endpoints.append(endpoint)
+        host, _, port = endpoint.rpartition("://")[2].rstrip("/").partition(":")
+        is_ipv6 = ":" in port
+        is_localhost = host == "0" and port != ""  # "0:2379" is common shorthand
+        if host.isdigit() and not is_ipv6 and not is_localhost:
+            raise ValueError(
+                f'endpoint {endpoint!r} has a number for a host: write "host:port", '
+                f'for example "127.0.0.1:{port or host}"'
+            )
     return endpoints
+
+
+def _is_address(endpoint: str) -> bool:
+    """Return whether an endpoint is a Unix socket, or a host with an optional scheme, port and path but no login."""
+    import re
+
+    authority = endpoint.split("://", 1)[-1].partition("/")[0]
+    return endpoint.startswith(_UNIX_SCHEMES) or bool(re.fullmatch(r"[^@]*:\d+|[^@:]+|\[[^@]+\]", authority))
 
 
 def _hide_passwords(text: str) -> str:

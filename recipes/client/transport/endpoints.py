@@ -44,7 +44,7 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[Endpoint, ...]:
     >>> parse_endpoints("https://[::1]:7")
     (Endpoint(host='::1', port=7, tls=True),)
     """
-    texts = split_endpoints(endpoints if isinstance(endpoints, str) else ",".join(endpoints))
+    texts = split_endpoints(endpoints if isinstance(endpoints, str) else ",".join(endpoints), rejects_any_login=True)
     parsed = tuple(map(_parse_one, texts))
     if not parsed:
         raise ValueError(f'no endpoint in {endpoints!r}: pass at least one, for example "127.0.0.1:{DEFAULT_PORT}"')

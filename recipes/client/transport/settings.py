@@ -128,7 +128,9 @@ class ChannelConfig:
             raise ValueError(f"timeout ({timeout}) and dial_timeout ({dial_timeout}) must be above 0 seconds")
         if password and not user:
             raise ValueError("password= needs user=")
-        texts = split_endpoints(endpoints if isinstance(endpoints, str) else ",".join(endpoints))
+        texts = split_endpoints(
+            endpoints if isinstance(endpoints, str) else ",".join(endpoints), rejects_any_login=True
+        )
         parsed = tuple(map(parse_address, texts)) or parse_endpoints(endpoints)  # which rejects an empty list
         name = None
         always = tls is not None

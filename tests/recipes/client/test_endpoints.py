@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client
+from recipes._base.environment import split_endpoints
 from recipes.client.transport.endpoints import Endpoint, parse_endpoints
 
 
@@ -56,7 +57,21 @@ def test_endpoint_with_a_login_is_rejected_without_showing_the_password(
         assert "987" not in message
 
 
-@pytest.mark.parametrize("text", ["unix:///run/user@1/kv.sock", "embedded:/home/ada@shop/data"])
+@pytest.mark.parametrize(
+    "text", ["unix:///run/user@1/kv.sock", "a:1 unix:///run/user@1/kv.sock", "embedded:/home/ada@shop/data"]
+)
 def test_path_of_an_endpoint_may_contain_an_at_sign(text: str) -> None:
-    (endpoint,) = Client(text)._core.config.endpoints
+    *_, endpoint = Client(text)._core.config.endpoints
     assert "@" in str(endpoint)
+
+
+@pytest.mark.parametrize("valid", ["b:2", "b", "[::1]", "https://[::1]:2", "http://b:2/c@d", "unix:///run/a:b@c"])
+def test_list_of_kvctl_keeps_a_valid_endpoint_beside_one_with_a_login(valid: str) -> None:
+    assert split_endpoints(f"{valid},http://ada:xyz@a:1") == [valid, "http://ada:<secret>@a:1"]
+
+
+@pytest.mark.parametrize("text", ["http://ada:xyz@a:1", "ada:xyz,xyz@a:1", "http://ada:xyz/xyz@a,http://ada:xyz@b"])
+def test_list_of_kvctl_is_rejected_if_every_endpoint_has_a_login(text: str) -> None:
+    with pytest.raises(ValueError, match="KVCTL_USER") as raised:
+        split_endpoints(text)
+    assert "xyz" not in str(raised.value)
