@@ -187,6 +187,7 @@ class DoubleBarrier:
 class _Entrance(Acquirable[Participation]):
     """A place at the barrier, acquired when its group is admitted."""
 
+    _ACQUIRE_METHOD = "enter"
     _WAITED_FOR = "not all members have arrived"
     _ALWAYS_WAITS = True
     _SHAREABLE = False  # it remembers its group

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from recipes import AcquireTimeoutError, Client, Lock, MultiLock, RWLock, Semaphore, sync
+from recipes import AcquireTimeoutError, Client, DoubleBarrier, Lock, MultiLock, RWLock, Semaphore, sync
 from recipes.locks import acquirable, unused_timeout
 from tests.recipes.lock_costs import Costs
 from tests.support.waiting import eventually
@@ -77,6 +77,16 @@ async def test_blocking_acquire_warns_too(kv: Client, endpoint: str, namespace: 
         waiter = asyncio.create_task(asyncio.to_thread(wait))
         await eventually(warnings)
     await waiter
+
+
+async def test_double_barrier_warns_and_still_admits_its_member(kv: Client, warnings) -> None:
+    early, late = (DoubleBarrier(kv, "x", 2, timeout=timeout) for timeout in (0.01, None))
+    waiter = asyncio.create_task(early.enter())
+    await eventually(warnings)
+    await asyncio.gather(waiter, late.enter())
+    assert await asyncio.gather(early.leave(), late.leave()) == [True, True]
+    (warning,) = warnings()
+    assert "call enter(timeout=0.01)" in warning
 
 
 async def test_free_lock_schedules_no_warning(kv: Client, timers) -> None:
