@@ -326,7 +326,8 @@ class Lessor:
                 # The lease was renewed after this item was queued.
                 self._queue(lease, lease.expiry)
             else:
-                # The heap may hold a second item with the same time, which must not report the lease twice.
+                # The heap may hold a second item for this lease with the same time. Resetting `queued` makes that item
+                # outdated, so the lease is not reported twice.
                 lease.queued = inf
                 overdue.append(lease)
         for lease in overdue:

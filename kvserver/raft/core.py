@@ -419,8 +419,8 @@ class Raft:
             self.term = term
             self.vote = 0
             self._campaign_wanted = False
-            # Drop unsent promises from earlier terms. They are useless, and an acknowledgement must never be sent if
-            # its entries are overwritten before they become durable.
+            # Drop unsent votes, vote requests and append responses from earlier terms. They are useless, and an
+            # acknowledgement must never be sent if its entries are overwritten before they become durable.
             self._after_persist = [message for message in self._after_persist if message.term >= term]
         self.leader_id = 0
         self.is_unheard = False
@@ -624,7 +624,7 @@ class Raft:
         can_vote = (
             self.vote == candidate or (not self.vote and not self.leader_id) or (pre_vote and message.term > self.term)
         )
-        # This member's disk may have been rolled back unnoticed, so its own log is not the only standard. The candidate
+        # This member's disk may have been rolled back unnoticed, so comparing the two logs is not enough. The candidate
         # must also have the entries that peers have reported as committed.
         has_committed = (message.log_term, message.index) >= self._committed_elsewhere
         # A candidate whose log is behind this member's may lack committed entries, and would overwrite them as the

@@ -5,12 +5,12 @@ item, which means that it stores the success or the failure::
 
     start --> _prepare (only if it needs a request) --> _call --> _end --> _settle --> the slot is free
                                                           |         |
-                     on a task, or on a pooled thread ----+         +--> _ack_later: a success needs no request yet
+                     on a task, or on a pooled thread ----+         +--> _ack_later: a later request stores the success
 
 :meth:`Attempt.stop` sets the attempt's stop signal. A function that has not begun is then never called, and a function
 that is waiting for a lock stops waiting. An async function is cancelled. A plain function cannot be cancelled, so it
 keeps its slot until it returns, unless it outlives its timeout or its service's drain period. Once the function has
-begun, the attempt is counted, however it ends.
+begun, the attempt adds to the item's attempt count, regardless of the outcome.
 
 The steps are callbacks instead of one coroutine, so that a plain function that succeeds needs no asyncio task. This is
 a hot path, which the ``tasks`` benchmark covers.
