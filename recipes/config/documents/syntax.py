@@ -205,6 +205,12 @@ class Dumper(yaml.SafeDumper):
     """A YAML dumper that preserves the spelling of scalars read by :class:`Loader`."""
 
 
+def has_custom_constructors() -> bool:
+    """Return whether :class:`Loader` has inherited constructors that the application added to ``yaml.SafeLoader``."""
+    constructors = (*Loader.yaml_constructors.values(), *Loader.yaml_multi_constructors.values())
+    return any(getattr(one, "__module__", None) not in (__name__, "yaml.constructor") for one in constructors)
+
+
 def _read_scalar(loader: Loader, node: yaml.ScalarNode) -> object:
     try:
         value = yaml.SafeLoader.yaml_constructors[node.tag](loader, node)

@@ -377,17 +377,23 @@ class Binding(Generic[Model]):
         if not unknown:
             return {}
         ignored: set[Path] = set()
-        for batch in self._batches(unknown, merged):
-            if len(batch) > 1 and self._is_the_same(merged, without_fields(merged, batch)):
+        for batch, may_be_alias in self._batches(unknown, merged):
+            # If a validator sorts by a name, removing it everywhere may keep the order, unlike removing it in places.
+            removals = (batch, batch[::2]) if is_exhaustive else (batch,)
+            if len(batch) > 1 and all(self._is_the_same(merged, without_fields(merged, paths)) for paths in removals):
                 ignored.update(batch)
-            elif is_exhaustive or len(batch) <= _WARNING_CHECKS_MAX:
+            elif is_exhaustive or may_be_alias or len(batch) <= _WARNING_CHECKS_MAX:
                 ignored.update(path for path in batch if self._is_the_same(merged, with_field(merged, path, None)))
         return {path: meant for path, meant in unknown.items() if path in ignored}
 
-    def _batches(self, unknown: Collection[Path], merged: Json) -> list[list[Path]]:
-        """Group many unknown fields by their names, and leave out the aliases from which the model reads a field."""
+    def _batches(self, unknown: Collection[Path], merged: Json) -> list[tuple[list[Path], bool]]:
+        """Group many unknown fields by their names, and leave out the aliases from which the model reads a field.
+
+        Returns:
+            Each batch, and whether its name may still be an alias, as in a union without tags.
+        """
         if len(unknown) <= _UNBATCHED_FIELDS_MAX:
-            return [[path] for path in unknown]
+            return [([path], False) for path in unknown]
         batches: dict[tuple[str, bool], list[Path]] = {}
         for path, group, kind in self._root.groups_in(merged):
             in_use = kind.names_in_use(group)
@@ -395,7 +401,7 @@ class Binding(Generic[Model]):
                 if (*path, name) in unknown and name not in in_use:
                     # A name that may be an alias in a union must not hide the same name in a model that lacks it.
                     batches.setdefault((name, kind.declares(name)), []).append((*path, name))
-        return list(batches.values())
+        return [(batch, is_declared) for (_, is_declared), batch in batches.items()]
 
     def _is_the_same(self, valid: Json, changed: Json) -> bool:
         """Return whether ``changed`` validates to the same configuration as ``valid``."""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import cProfile
 import json
+import os
 from typing import Any
 from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
 import yaml
-from pydantic import AliasChoices, BaseModel, Field, SecretStr, model_validator
+from pydantic import AliasChoices, BaseModel, Field, SecretStr, field_validator, model_validator
 
 from recipes.config.documents.document import has_field, read_document
 from recipes.config.model.binding import Binding
@@ -91,6 +92,34 @@ def test_update_keeps_an_unknown_field_although_another_model_reads_its_name(fie
     assert writer.update({"tenants": tenants(51, rate=3)})["tenants"] == tenants(51, rate=3, region="eu")
 
 
+def test_unknown_field_is_reported_although_it_is_a_frequent_alias_in_its_union() -> None:
+    class Pool(BaseModel):
+        size: int
+        rate: int
+
+    class Cluster(BaseModel):
+        members: list[Pool | Site]
+
+    members = [{"size": 1, "rate": 2, "region": "eu"}, *[{"region": "eu"}] * 60]
+    assert list(load({"members": members}, Cluster).unknown_fields) == ["members.0.region"]
+
+
+def test_update_edits_an_item_whose_undeclared_field_a_validator_sorts_by() -> None:
+    class Ranking(BaseModel):
+        tenants: list[Tenant]
+
+        @field_validator("tenants", mode="before")
+        @classmethod
+        def sort(cls, items: list[Any]) -> list[Any]:
+            return sorted(items, key=lambda item: dict(item).get("order", 0))
+
+    stored = [{"rate": 100 + number, "order": number} for number in range(12)]
+    writer = Writer({"tenants": stored}, Ranking)
+    edited = list(writer.current.tenants)
+    edited[5] = Tenant(rate=2)
+    assert writer.update({"tenants": edited}) == {"tenants": [*stored[:5], {"rate": 2, "order": 5}, *stored[6:]]}
+
+
 def test_only_the_plain_spelling_of_an_index_names_an_item() -> None:
     assert [name for name in ("0", "1", "2", "01", "-1", "a", "") if has_field(["x", "y"], (name,))] == ["0", "1"]
 
@@ -122,3 +151,10 @@ def test_unknown_fields_beside_secrets_take_a_linear_number_of_calls() -> None:
         return sum(entry.callcount for entry in profile.getstats() if "redaction.py" in str(entry.code))
 
     assert calls(120) < 15 * calls(12)
+
+
+def test_applications_own_yaml_constructor_runs_for_each_parse(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(yaml.SafeLoader.yaml_multi_constructors, "!env:", lambda loader, name, node: os.environ[name])
+    for password in ("old", "rotated"):
+        monkeypatch.setenv("PASSWORD", password)
+        assert read_document("password: !env:PASSWORD", "yaml") == {"password": password}
