@@ -79,8 +79,9 @@ class Server:
         clock: The monotonic clock.
         rng: The random number generator for election timeouts and lease IDs.
         crash_points: Points at which tests make the process crash.
-        standalone: The member has no peer port, so it rejects new members and the data directory of a larger cluster.
-        credential: Bytes that each client connection must send before its protocol; empty for none.
+        standalone: Whether to run without a peer port. Such a server refuses to add members, and refuses to start from
+            a data directory that belongs to a larger cluster.
+        credential: A secret that each client must send as the first bytes of a connection. If empty, none is required.
     """
 
     def __init__(
@@ -140,7 +141,11 @@ class Server:
             raise
 
     async def _start(self, *, was_removed: bool) -> None:
-        """Start the member. With ``--join``, start over as a new member if it was removed, fenced or lost data."""
+        """Start the member.
+
+        With ``--join``, it rejoins as a new member if it was removed, has lost data, or was fenced (barred from the
+        cluster because its disk was rolled back or cloned).
+        """
         while True:
             try:
                 return await self._start_member(was_removed=was_removed)
@@ -207,8 +212,8 @@ class Server:
 
     async def _check_directories(self) -> None:
         """Reject a data or backup directory that this server cannot use."""
-        # This check must precede opening the data directory. If the directory holds a backup that is waiting for
-        # its cluster to form, opening it would create an empty member there.
+        # This check must precede opening the data directory. The directory may hold a backup that is to be restored
+        # once a cluster has formed, and opening the directory would create an empty member there.
         if self._is_standalone and (self.config.data_path / CLUSTER_FOLDER).exists():
             raise _cluster_member_error(self.config)
         if self.config.backup_dir:
@@ -217,7 +222,10 @@ class Server:
             await check_before_start(Path(self.config.backup_dir))
 
     async def _complete_config(self, *, was_removed: bool) -> bootstrap.Identity | None:
-        """Fill in what ``--join`` or ``--initial-cluster`` implies. With ``--join``, return any assigned identity."""
+        """Complete ``self.config`` with the settings that follow from ``--join`` or ``--initial-cluster``.
+
+        Return the identity that this member was assigned while joining, or None if it was assigned none.
+        """
         identity = None
         if self._given.join:
             self.config, identity = await self._load_cluster_manager().join(was_removed=was_removed)
@@ -239,7 +247,8 @@ class Server:
     ) -> tuple[Config, Network, Assembly]:
         """Determine this member's identity, bind its peer ports and open its data directory.
 
-        Peers are queried before listening. Otherwise, members that start together would wait for each other.
+        The member queries its peers before it binds its own peer ports. Otherwise, members that start together would
+        connect to ports that are not served yet, and wait for each other's responses.
 
         Returns:
             The configuration with the bound peer ports, the peer network, and the engine with its data directory.
@@ -523,7 +532,7 @@ class Server:
 
     @property
     def engine(self) -> Engine:
-        """Internal: the node's state, which may change in any release."""
+        """The engine, which holds the node's state. This is an internal API that may change in any release."""
         if self._assembly is None:
             raise RuntimeError("the server is not running")
         return self._assembly.engine
@@ -538,7 +547,10 @@ class Server:
         return self._cluster_manager
 
     def _start_manager_if_needed(self, *, is_asked: bool = False) -> None:
-        """Without ``--join``, start the cluster manager once the cluster has a token or a local command needs it."""
+        """Start the cluster manager on a member that was started without ``--join``, if the manager is now needed.
+
+        It is needed once the cluster has a join token, or when a local command connects to it (``is_asked``).
+        """
         if self._cluster_manager:
             return
         # These parts exist only while the member is running.
@@ -610,7 +622,7 @@ async def _report_waiting(config: Config) -> None:
 
 
 def _tls_credentials(config: Config, peers: Credentials) -> list[Credentials]:
-    """Return the credentials in use. Certificate files may be configured even for ports without TLS."""
+    """Return the client and peer TLS credentials, omitting either if none of the corresponding URLs uses TLS."""
     sides = []
     for_clients = (*config.listen_client_urls, *config.listen_client_http_urls, *config.listen_metrics_urls)
     if any(address_of(url).secure for url in for_clients):

@@ -2,9 +2,10 @@
 
 There are two kinds of state:
 - replicated: IDs, granted TTLs, checkpoints and attached keys. Changed only by applied entries, equal on all members.
-- leader-only: expiry times, on the leader's clock. A *demoted* member has none. On promotion every lease gets its full
-  TTL plus an extension, because the old leader may have just renewed it. ``resume`` then shortens the leases that have
-  a checkpoint (see ``node.core.lease_checkpoints``).
+- leader-only: expiry times, on the leader's clock. A lessor is *promoted* while its member leads, and *demoted*
+  otherwise. On promotion every lease gets its full TTL plus an extension, because the old leader may have just renewed
+  it. ``resume`` then shortens the leases that have a *checkpoint*, a replicated record of the remaining TTL (see
+  ``node.core.lease_checkpoints``).
 
 ``expired`` only reports leases. They are removed when their revocation is committed and applied. The caller passes in
 the time, in seconds on any monotonic clock.
@@ -38,9 +39,9 @@ class Lease:
         self.keys: dict[bytes, None] = {}
         self.expiry: float | None = None
         self.is_inherited = False
-        """Whether the expiry was taken over from an earlier leader, and not set by a grant or renewal on this one."""
+        """Whether the expiry was carried over from an earlier leader, and the lease has not been renewed since."""
         self.queued = 0.0
-        """The time of this lease's valid item in the expiry heap, which is at or before the lease's expiry."""
+        """The time at which the lessor next checks whether this lease has expired. It is never after ``expiry``."""
 
 
 class TimeToLive(NamedTuple):
@@ -67,14 +68,14 @@ class Lessor:
         self.minimum_ttl = minimum_ttl
         self._leases: dict[int, Lease] = {}
         self.checkpoints: dict[int, int] = {}
-        """The remaining seconds of the leases that have a checkpoint."""
+        """The last replicated remaining TTL in seconds, by lease ID. Not every lease has such a checkpoint."""
         self.on_extended: Callable[[int, float], None] | None = None
         """Called on the leader with the ID and the new expiry of each lease that is granted or renewed."""
         self._promoted = False
         self._checked_at = -inf
         """The latest time that was passed to :meth:`expired`."""
-        # The expiry heap holds (time of the next check, lease ID) pairs. To keep renewals cheap, they do not touch the
-        # heap. Instead, a renewed lease's item is queued again when it comes due.
+        # The expiry heap holds (time of the next check, lease ID) pairs. A renewal does not update the heap, which
+        # keeps renewals cheap. Instead, `expired` reschedules a renewed lease when its old check comes due.
         self._heap: list[tuple[float, int]] = []
 
     def __len__(self) -> int:
@@ -130,8 +131,8 @@ class Lessor:
         lease.expiry = None
         self.checkpoints.pop(lease_id, None)
         if len(self._heap) > 2 * len(self._leases) + LEASE_LIST_SLICE:
-            # Rebuild the heap without the items of revoked leases. They would otherwise use memory for their whole TTL,
-            # which no quota limits.
+            # Rebuild the heap without the items of revoked leases. Those items would otherwise stay in memory until
+            # their original expiry times, and no quota limits that memory.
             self._heap[:] = [(one.queued, one.lease_id) for one in self._leases.values()]
             heapq.heapify(self._heap)
         return sorted(lease.keys)
@@ -173,7 +174,7 @@ class Lessor:
         return [lease_id for some in self.lease_slices() for lease_id in some]
 
     def lease_slices(self) -> Iterator[list[int]]:
-        """Yield the IDs of all leases in batches, earliest expiry first. Batches are empty until the IDs are sorted.
+        """Yield the IDs of all leases in batches, earliest expiry first. Each sorting step first yields an empty batch.
 
         Each step is short regardless of the lease count. Leases may be granted and revoked between steps, but the
         result lists those that existed at the first step.
@@ -235,7 +236,7 @@ class Lessor:
             yield
 
     def adopt(self, other: Lessor) -> None:
-        """Take over the leases of ``other``, which must not be used afterwards. This lessor ends up demoted."""
+        """Take over the leases of ``other``, which must not be used afterwards, and stop tracking expiry."""
         self._leases = other._leases
         self.checkpoints = other.checkpoints
         self._heap.clear()
@@ -261,7 +262,7 @@ class Lessor:
         heapq.heapify(self._heap)
 
     def resume(self, now: float, extend: float = 0.0) -> None:
-        """Shorten leases to their checkpoints plus ``extend`` seconds.
+        """Shorten each lease that has a checkpoint to the remaining TTL recorded there, plus ``extend`` seconds.
 
         Call this only after all entries of earlier leaders are applied. One of those entries may clear a checkpoint
         because its lease was renewed, and that lease must not be shortened.
@@ -291,7 +292,7 @@ class Lessor:
 
         Raises:
             LeaseNotFoundError: The lease does not exist, or has expired and is about to be revoked.
-            NotLeaderError: This lessor is demoted.
+            NotLeaderError: This member is not the leader, so it does not track expiry.
         """
         lease = self._leases.get(lease_id)
         if lease is None:
@@ -312,7 +313,10 @@ class Lessor:
         heapq.heappush(self._heap, (time, lease.lease_id))
 
     def expired(self, now: float, limit: int) -> list[int]:
-        """Return up to ``limit`` expired leases, most overdue first. A lease is reported until it is revoked."""
+        """Return the IDs of up to ``limit`` expired leases, most overdue first.
+
+        Later calls return an expired lease again until it is revoked.
+        """
         heap = self._heap
         self._checked_at = max(self._checked_at, now)
         overdue: list[Lease] = []

@@ -117,14 +117,19 @@ class Store(Versions):
         return (count and options.fetched_of(count)) + changes
 
     def records(self, key: bytes, range_end: bytes) -> list[bytes]:
-        """Return all current records of a multi-key range, in one step. Hot path: each lock's txn compares a range."""
+        """Return all current records of a multi-key range at once.
+
+        Hot path: the txn that acquires a lock has a condition on a range of keys.
+        """
         if self._suspended:
             return self.range(key, range_end).kvs
         keys = self._order.range(key, exclusive_end(key, range_end))
         return list(map(self._live.__getitem__, keys)) if keys else []
 
     def fetched(self, key: bytes, range_end: bytes, options: RangeOptions, keys_max: int) -> list[bytes] | None:
-        """Return the records that a read would filter and sort, or None if they are historical or too many.
+        """Return the records that a range read would fetch before filtering and sorting them.
+
+        Return None if ``options`` names a revision, or if the read would fetch more than ``keys_max`` records.
 
         The result may include the writes of an unfinished txn (see :meth:`txn_slices`), so use it only for estimates.
         """
@@ -168,7 +173,7 @@ class Store(Versions):
             return (yield from self._read_slices(reader, options))
 
     def _queue_candidates(self, key: bytes, end: bytes | None, options: RangeOptions) -> list[bytes] | None:
-        """Return the keys that a read of a range's oldest or newest keys needs, from the cache of creation order.
+        """Return the keys to fetch for a query for a range's oldest or newest keys, using the creation order cache.
 
         Locks and elections read their queues of waiters this way. Return None if the cache cannot serve the read.
         """
@@ -293,7 +298,7 @@ class Store(Versions):
 
     @property
     def _current(self) -> int:
-        """The newest readable revision. Inside a txn, its own changes are visible at the revision it will get."""
+        """The newest readable revision. Once the open txn has written, this is the revision that it will commit at."""
         return self.revision + 1 if self._open else self.revision
 
     @property
@@ -419,7 +424,7 @@ class Store(Versions):
         return record
 
     def _retire(self, key: bytes, message: KeyValue, revision: int) -> None:
-        """Add a key's last version and its deletion at ``revision`` to its history, and detach it from its lease."""
+        """Record in the key's history that version ``message`` was deleted at ``revision``. Detach the key's lease."""
         history = self._history.get(key)
         if history is None:
             self._history[key] = bytearray(pack_pair(message.mod_revision, revision))
@@ -430,7 +435,10 @@ class Store(Versions):
             self.leases.detach(message.lease, key)
 
     def _delete(self, keys: list[bytes]) -> list[bytes]:
-        """Delete live keys already removed from ``_order``, in the open txn or a new one. Return their records."""
+        """Delete existing keys, in the open txn or a new one, and return their records.
+
+        The caller must already have removed the keys from the sorted index, ``_order``.
+        """
         revision = self.revision + 1
         records = list(map(self._live.pop, keys))
         for key, message in zip(keys, decode_all(records, needs_values=False), strict=True):
@@ -579,7 +587,7 @@ class Store(Versions):
 
         Args:
             chunks: The output of :meth:`snapshot`.
-            leases: The lessor, as for a new store. Restore its attachments from :meth:`leased_keys`.
+            leases: The lessor. The caller must afterwards attach the keys from :meth:`leased_keys` to their leases.
             slice_keys: The maximum number of keys to sort per step.
 
         Raises:
@@ -610,6 +618,7 @@ class Store(Versions):
         self._compaction.abandon()
         self.__dict__.update(other.__dict__)
         self.before_compaction = kept
-        # Pin handles must stay unique, or a reader of the old state could release a pin on the new state.
+        # Readers pin revisions to protect them from compaction. Pin IDs must not be reused, or a reader of the old
+        # state could release a pin that belongs to a reader of the new state.
         self._next_pin = next_pin
         self._compaction.rebind(self)

@@ -113,7 +113,10 @@ class Raft:
         self._campaign_wanted = False
         """Whether to start an election as soon as all membership changes known to be committed are applied."""
         self._transfer_ticks = 0
-        """For a campaign requested by a leadership transfer, the ticks until it is abandoned. Otherwise 0."""
+        """The ticks left before this member abandons a postponed campaign that a leadership transfer requested.
+
+        This is 0 for any other campaign.
+        """
         self._bytes_allowed = 0
         """Leader only: the value of ``log.bytes_total`` above which proposals are rejected."""
         self._bytes_ceiling = -1
@@ -195,8 +198,8 @@ class Raft:
         """Check that this member still has the state that a peer, the witness, has seen it acknowledge.
 
         ``known`` is the result of the witness's :meth:`acknowledged_by`. From now on, this member votes only for
-        candidates that have the witness's committed entries. With intact disks no other candidate can win anyway, but
-        an undetected rolled-back member could help such a candidate win.
+        candidates that have the witness's committed entries. A candidate without those entries normally cannot win, but
+        it could with the vote of a member whose disk was rolled back unnoticed.
 
         Raises:
             RolledBackError: This member has lost an entry, a term or a vote.
@@ -283,8 +286,8 @@ class Raft:
     def _propose_slow_path(self, datas: Sequence[bytes]) -> int:
         """Slow path: accept or reject a proposal that failed the hot path's check.
 
-        Commits make room for more proposals. The limit is raised here instead of at each commit, so that only one in
-        many proposals pays for the computation.
+        Committing entries makes room for more proposals. The size limit, ``_bytes_allowed``, is recomputed here instead
+        of at each commit, so that the computation runs rarely.
         """
         self._check_accepting()
         log = self.log
@@ -371,9 +374,9 @@ class Raft:
         """Respond to a message from an earlier term if ignoring it would leave the sender stuck."""
         kind = message.type
         if kind is MessageType.APPEND or kind is MessageType.HEARTBEAT:
-            # The sender may be a deposed leader, which learns the new term from this response. Or this member
-            # incremented its term while partitioned, and the others ignore its vote requests because they have a
-            # leader. That leader steps down on seeing the higher term, and an election follows.
+            # The response tells the sender about the higher term, which matters in two cases. The sender may be a
+            # deposed leader that has to step down. Or this member incremented its term while partitioned, and cannot
+            # rejoin until the current leader steps down and a new election is held.
             self._promise(MessageType.APPEND_RESPONSE, message.from_id)
         elif kind is MessageType.PRE_VOTE:
             self._reject_vote(MessageType.PRE_VOTE_RESPONSE, message.from_id)
@@ -502,8 +505,8 @@ class Raft:
                 self._election_elapsed = 0
                 self._campaign()
             elif self.leader_id:
-                # A learner never campaigns, so it would keep a silent leader forever. It forgets that leader here, so
-                # that its clients learn that there is none.
+                # A learner never campaigns, so it would follow an unresponsive leader forever. Forgetting the leader
+                # lets the learner tell its clients that it has no leader.
                 self.forget_leader(self.leader_id, 0)
             return
         self._heartbeat_elapsed += 1
@@ -562,12 +565,13 @@ class Raft:
             # In the new configuration, this member may not be a voter, or the majority may be different.
             self._logger.info("%x cannot campaign until its pending membership change is applied", self.id)
             self._campaign_wanted = transfer
-            # The leader aborts the transfer after an election timeout. A later campaign would depose it needlessly.
+            # The leader aborts a transfer after an election timeout. Campaigning after that would depose the leader
+            # needlessly, so the postponed campaign expires sooner.
             self._transfer_ticks = self.config.election_ticks // 2 if transfer else 0
             return
         if self.config.pre_vote and not transfer:
             self._become_pre_candidate()
-            # A pre-vote promises nothing, so this member counts its own without waiting for the disk.
+            # A pre-vote is not binding, so this member counts its own pre-vote without waiting for a disk write.
             self._record_own_vote()
             if self.role is Role.PRE_CANDIDATE:
                 self._ask_for_pre_votes()
@@ -603,9 +607,10 @@ class Raft:
             self._record_own_vote()
 
     def _record_own_vote(self) -> None:
-        """Count this member's vote for itself, which is a rejection if its log lacks an entry known to be committed.
+        """Count this member's vote in its own election.
 
-        As the leader, this member would overwrite that entry. See :meth:`check_acknowledged`.
+        The member votes against itself if it lacks an entry that a peer has reported as committed, because as the
+        leader it would overwrite that entry. See :meth:`check_acknowledged`.
         """
         term, index = self._committed_elsewhere
         has_committed = (self.log.last_term, self.log.last) >= (term, index)
@@ -716,8 +721,8 @@ class Raft:
             # `message.index`. No response is needed, because the appends of those entries are acknowledged separately.
             log.commit_to(min(message.commit, message.index))
             return
-        # An append that starts among committed entries is not compared, because those may have been compacted.
-        # Committed entries always match the leader's, so the leader can continue after them.
+        # If the append starts before this member's commit index, the entries to compare it with may be compacted.
+        # Committed entries always match the leader's, so tell the leader to continue from the commit index.
         if message.index < log.commit:
             self._promise(MessageType.APPEND_RESPONSE, message.from_id, index=log.commit)
             return
@@ -749,8 +754,8 @@ class Raft:
         if commit > log.last or (commit > log.offset and message.log_term not in (0, log.term(commit))):
             raise RolledBackError(f"this member's log lacks entry {commit}, which it acknowledged to member {leader:x}")
         may_overtake = message.force
-        # A heartbeat that may overtake appends can arrive although the appends are stuck. It must not reset the
-        # election timer, or a leader that cannot replicate would never be replaced.
+        # Heartbeats that confirm reads may be delivered ahead of earlier appends, and so can arrive while replication
+        # is stuck. They must not reset the election timer, or a leader that cannot replicate would never be replaced.
         if not may_overtake:
             self._follow(leader)
         self._witness(leader, Acknowledged(message.term, True, message.index))
@@ -809,7 +814,7 @@ class Raft:
                 pass
 
     def _send_append(self, member: int, progress: FollowerProgress) -> bool:
-        """Send one append or a snapshot to a member unless it is paused. Return whether an append was sent."""
+        """Send one append or a snapshot, unless replication to the member is paused. Return True for an append."""
         config = self.config
         log = self.log
         if progress.is_paused(config.inflight_messages_max, config.inflight_bytes_max):
@@ -864,8 +869,8 @@ class Raft:
         log = self.log
         if message.reject:
             hint = min(message.reject_hint, log.last)
-            # The follower's entries up to the hint have at most the term that it sent, so the leader's entries of later
-            # terms cannot match and need no probe. The term is 0 if the follower does not know it.
+            # The follower's entries up to index `hint` have terms of at most `message.log_term`. The leader's entries
+            # with higher terms cannot match them, and are skipped. A `log_term` of 0 means that the term is unknown.
             if message.log_term:
                 hint, _ = log.conflict_by_term(hint, message.log_term)
             if progress.maybe_decrease(message.index, hint):
@@ -977,7 +982,7 @@ class Raft:
     def _unheard_members(self) -> list[int]:
         """Return the members that have not responded for an election timeout.
 
-        The list is empty if the remaining members are no quorum, because this leader is then the one that is cut off.
+        The list is empty if the responsive members do not form a quorum, because the leader itself is then cut off.
         """
         silent = [member for member in self._peers if self._progress[member].silent_ticks > self.config.election_ticks]
         if silent and self._tally({member: member not in silent for member in self._progress}) is not VoteResult.WON:
@@ -992,7 +997,7 @@ class Raft:
         progress.silent_ticks = 0
         progress.heartbeats += 1
         may_have_overtaken = message.force
-        # If the heartbeat may have overtaken appends, those may still be in transit, and need no retransmission.
+        # If the heartbeat could have arrived before earlier appends, its response does not show that they were lost.
         if not may_have_overtaken:
             self._maybe_retransmit(progress)
         if message.context:
@@ -1009,7 +1014,8 @@ class Raft:
                 # The member is alive, but its inflight window stays full if the acknowledgements were lost. Make room
                 # for one more append.
                 progress.free_first()
-            # Appends may have been lost. If there is nothing new to send, an empty append detects that.
+            # Appends may have been lost. This flag forces another append, even an empty one, which the member rejects
+            # if it is missing entries.
             progress.maybe_lost = True
             self._appends_due = True
 
@@ -1142,7 +1148,8 @@ class Raft:
             one = known.get(member)
             if one is None:
                 one = FollowerProgress(0, self.log.last + 1, is_learner=False)
-                # Mark a new member as active, so that the leader does not step down before it can respond.
+                # Mark a new member as active, so that the leader's quorum check does not fail before the member has had
+                # time to respond.
                 one.recent_active = True
                 if member == self.id:
                     one.match = self.log.stable

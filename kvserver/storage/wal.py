@@ -81,7 +81,7 @@ class Position(NamedTuple):
 
 
 class ReplayedRecord(NamedTuple):
-    """A replayed record. ``position`` is that of its frame, shared by all records of the batch."""
+    """A record read back from the log. ``position`` is the start of its frame, which may hold other records too."""
 
     type: int
     payload: bytes
@@ -123,7 +123,8 @@ class Wal:
         self._resume_points: dict[int, set[tuple[int, int]]] = {}
         """For each segment, some of the offsets that a replay has verified, each with the chained CRC at that offset.
 
-        A later replay resumes from the last one before its start position, instead of reading the whole segment.
+        A later replay resumes from the last such offset before its start position, instead of reading the whole
+        segment.
         """
         self.bytes_written = 0
         """Bytes of frames written since the log was opened."""
@@ -137,11 +138,14 @@ class Wal:
         # The segment that is being written. It is opened once a replay has found the end of the log.
         self._file: File | None = None
         self._tail_reader: SegmentReader | None = None
-        """The reader that replayed the last segment. It knows where the valid frames end, and any torn write."""
+        """The reader that replayed the last segment.
+
+        It records where the valid frames end, and whether a torn write follows them.
+        """
         self._next_file: File | None = None
         self._next_size = 0
         self._prepare_after = 0
-        """If preallocating the next segment has failed, the write offset after which it is tried again.
+        """The write offset after which to retry preallocating the next segment, or 0 if no attempt has failed.
 
         Each attempt is slow on a nearly full disk, so it is not repeated with every write.
         """
@@ -199,7 +203,8 @@ class Wal:
             fs.mkdir(directory)
             if Wal.exists(fs, directory):
                 raise WalError(f"{directory}: a write-ahead log already exists; open it or choose another directory")
-            # A deleted log may have left its tail marker behind, which would make the new log look incomplete.
+            # A deleted log may have left behind its tail marker, which records the newest segment and its size. That
+            # stale marker would make the new log look incomplete.
             if read_tail(fs, directory) != NO_TAIL:
                 record_tail(fs, directory, NO_TAIL)
             frame, chain = encode_segment_header(1, 0, metadata)
@@ -274,7 +279,7 @@ class Wal:
 
     @property
     def position(self) -> Position:
-        """The position of the next frame, unless it starts a new segment. Valid after replay."""
+        """The position at which the next frame is written if it fits in the current segment. Valid after a replay."""
         return Position(self._sequence, self._offset)
 
     @property
@@ -283,7 +288,10 @@ class Wal:
         return len(self._headers)
 
     def volume(self) -> Volume:
-        """Return the disk's space and the log's share of it. Safe while another thread writes. Raises ``OSError``."""
+        """Return the disk's used and free space, and the space that the log uses.
+
+        This is safe to call while another thread writes. It can raise ``OSError``.
+        """
         return self._fs.volume(self.directory, (SEGMENT_SUFFIX, NEXT_NAME))
 
     def replay(self, from_position: Position | None = None, *, read_only: bool = False) -> Iterator[ReplayedRecord]:
@@ -391,8 +399,8 @@ class Wal:
                 self._write_rest(file, last_frame, reader.last_start, 0)
                 self._fs.fsync_dir(self.directory)
                 self._segment_size = file.size()
-                # The tail marker must record only a durable size, and the previous process may have died before it
-                # synced the file's size.
+                # `record_tail` stores the segment's size, which must be durable first. The previous process may have
+                # died before it synced that size.
                 file.fdatasync()
                 record_tail(self._fs, self.directory, Tail(self._sequence, self._segment_size))
             except BaseException:
@@ -408,8 +416,8 @@ class Wal:
     def _truncate_tail(self, file: File, size: int) -> None:
         """Shrink the last segment.
 
-        The tail marker is updated first. Otherwise a crash in between would leave a segment that is shorter than its
-        marker says, which looks like lost data.
+        The tail marker, which records the segment's expected size, is updated first. Otherwise a crash between the two
+        steps would leave a segment that is shorter than expected, which looks like lost data.
         """
         shorter = Tail(self._sequence, size)
         if shorter < read_tail(self._fs, self.directory):
@@ -533,7 +541,7 @@ class Wal:
     def _write_frame(self, record_type: int, flags: int, payload: bytes, *, durable: bool) -> Position:
         """Encode and write one frame, starting a new segment if necessary.
 
-        Even if ``durable`` is false, the rare slow paths write synchronously.
+        A write that starts a new segment or zero-fills more of the file is synced even if ``durable`` is false.
         """
         raw_bytes = len(payload)
         if raw_bytes >= self._options.compress_bytes_min:
@@ -579,13 +587,16 @@ class Wal:
             self._write_rest(file, frame, offset, written)
             zeroed_end = end
         self._zeroed_end = max(min(zeroed_end, offset + written), end)
-        # A frame that is larger than the segment extends the file, so the tail marker needs the new size.
+        # A frame that is larger than the segment extends the file, so the segment's recorded size must be updated.
         if end > self._segment_size:
             record_tail(self._fs, self.directory, Tail(self._sequence, end))
 
     @staticmethod
     def _write_rest(file: File, frame: bytes, offset: int, written: int) -> None:
-        """Durably write the rest of a frame. If an error cut the previous write short, this write raises that error."""
+        """Durably write the part of ``frame`` that follows its first ``written`` bytes.
+
+        If an earlier write was cut short by a problem such as a full disk, writing the rest raises the actual error.
+        """
         while written < len(frame):
             taken = file.pwritev((memoryview(frame)[written:],), offset + written, durable=True)
             if taken <= 0:
@@ -641,7 +652,7 @@ class Wal:
         return Position(sequence, offset)
 
     def _prepare_next_early(self) -> None:
-        """Prepare the next segment ahead of time, when an error is not yet fatal."""
+        """Preallocate the next segment before it is needed. If that fails, a later write tries again."""
         try:
             self._prepare_next(0)
         except (OSError, DiskFullError) as error:
@@ -758,7 +769,7 @@ def segment_path(directory: str, sequence: int) -> str:
 
 
 def check_newest_segment(fs: FileSystem, directory: str) -> None:
-    """Check that a log reaches the segment that its tail marker names.
+    """Check that the log's newest segment, whose number is recorded separately in the tail marker, is not missing.
 
     Raises:
         IncompleteDataError: That segment is missing.

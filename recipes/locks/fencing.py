@@ -21,7 +21,7 @@ from recipes.locks.lock_loss import LossDetector, WatchedKey
 
 
 class HeldKey(WatchedKey, Protocol):
-    """A leased key that exists while a resource is held: a contender's key or a claim."""
+    """A leased key that exists while a resource, such as a lock or a queue item, is held."""
 
     @property
     def token(self) -> int:
@@ -51,7 +51,10 @@ class Claim:
         return fence(self._client, self.key, self.token)
 
     def on_deleted(self, callback: Callable[[], None]) -> None:
-        """Do nothing. A watch would cost more than the claim itself, and acknowledging the item detects a loss."""
+        """Do nothing, because watching every claim's key would be too expensive.
+
+        A worker instead finds out that it has lost its claim when it acknowledges the item.
+        """
 
 
 class Held:
@@ -76,7 +79,7 @@ class Held:
         self.lost: LostEvent = self._detector.lost
 
     def _dismiss(self) -> None:
-        """Mark this as released on purpose, so that no loss is reported."""
+        """Mark the resource as deliberately released, so that the deletion of its key is not reported as a loss."""
         if not self._given_up and self.lost.is_set():
             self._why_ended = self._detector.reason()
         self._given_up = True
