@@ -8,8 +8,9 @@ from functools import cached_property, partial
 from typing import Any, cast
 
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
-from pydantic_core import CoreSchema, core_schema
+from pydantic_core import CoreSchema, PydanticSerializationError, core_schema, to_jsonable_python
 
+from recipes.config.documents.model_tree import parts_of
 from recipes.config.json_schema.field_type import ACCEPTED_MARK, ALIASES_MARK, ANY_CASE_MARK, PARSED_MARK
 from recipes.config.json_schema.schema import PRESETS_MARK
 from recipes.config.json_schema.string_formats import FORMAT_MARK, SCHEMES_MARK
@@ -64,6 +65,15 @@ class LenientSchemaGenerator(GenerateJsonSchema):
     def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
         self.met_factory |= schema.get("default_factory") not in (None, list, dict, set)
         return super().default_schema(schema)
+
+    def encode_default(self, dft: Any) -> Any:
+        # Pydantic would read the computed fields of a default, and a deprecated one raises a warning.
+        if parts_of(dft) and any(map(_has_deprecated_computed_field, self.classes)):
+            try:
+                return to_jsonable_python(dft, by_alias=self.by_alias, round_trip=True)
+            except ValueError as error:  # Pydantic then leaves the default out of the schema.
+                raise PydanticSerializationError(str(error)) from error
+        return super().encode_default(dft)
 
     def model_schema(self, schema: core_schema.ModelSchema) -> JsonSchemaValue:
         rules = super().model_schema(schema)
@@ -139,6 +149,10 @@ class SharedSchemaGenerator(LenientSchemaGenerator):
         if digests := entry_digests(default, self._declared):
             return {**rules, PRESETS_MARK: [description, {"entries": digests}]}
         return {**rules, PRESETS_MARK: [description]} if description else rules
+
+
+def _has_deprecated_computed_field(kind: type) -> bool:
+    return any(field.deprecated for field in getattr(kind, "model_computed_fields", {}).values())
 
 
 def _is_parser(schema: Any) -> bool:
