@@ -1,7 +1,8 @@
-"""The private session of one acquisition, whose lease may be reused across acquisitions.
+"""The private session of one lock acquisition. Later acquisitions may reuse the session's lease.
 
-To the holder it is an ordinary session that ends on release. The lease is reused only if it certainly has no keys: the
-holder's keys were confirmed deleted, and the program never read the lease ID, which it needs to attach a key.
+The lock's holder sees an ordinary session that ends when the lock is released. The lease is reused only if no key can
+be attached to it. That is certain if the holder's keys were confirmed deleted and the application never read the lease
+ID, without which the application cannot attach keys of its own.
 
 Only locks use this module. It belongs to the client package because it changes a session's private state.
 """
@@ -31,7 +32,10 @@ class RecyclingSession:
         self._granted_at = 0.0
 
     def take_spare(self) -> bool:
-        """Open the session with a spare lease, and return whether there was one. The lease may have expired since."""
+        """Open the session with a lease left over from an earlier acquisition. Return False if there is none.
+
+        The lease may have expired while it was unused.
+        """
         session = self.session
         spare = session.client._core.spare_leases().take(session.ttl)
         if spare is None:
@@ -63,7 +67,8 @@ class RecyclingSession:
         # Code that still uses this session gets an ID that no server knows, so it cannot affect the lease's next user.
         session._lease_id = new_lease_id()
         spares = session.client._core.spare_leases()
-        # Check again: another thread may have read the lease ID in between.
+        # `unnamed_leases` holds the leases whose IDs the application has never read. It is checked again, because
+        # another thread may have read this ID since the first check.
         if keeper.lease_id not in unnamed_leases or not spares.keep(session.ttl, keeper, self._granted_at):
             session._lease_id = keeper.lease_id
             return False

@@ -195,7 +195,8 @@ class Topic:
         with Sending(self.name, headers, len(values)) as send:
             batch = self._batch(values, key, id, send.headers)
             send.id = batch.marker.removeprefix(self._keys.messages)
-            # An earlier call may have stored an id that the caller chose. A generated id needs no check for that.
+            # If the caller chose the id, an earlier call may already have published it, so the txn must look for a
+            # duplicate. A newly generated id cannot have been used before.
             caller_id_key = "" if id is None else batch.marker
             return await self._making_room(partial(self._publish, batch, caller_id_key, timeout))
 
@@ -223,7 +224,8 @@ class Topic:
                 # attempt gets a new lease.
                 await self._retention.drop_bucket(lease_id)
                 continue
-            # An older offset belongs to an earlier publish with the same id, and is not a recent revision of the store.
+            # Remember the offset as a recent revision of the store. An offset up to `since` is not recent, because it
+            # belongs to an earlier publish with the same id.
             if offset > since:
                 note_revision(self._client, offset)
             await self._retention.published(len(batch.messages), batch.size)
@@ -263,7 +265,8 @@ class Topic:
         """
         namespace = self._client.namespace
         request = TxnRequest()
-        # Even the first attempt needs this condition, because it may be delayed and arrive after its own retry.
+        # The txn requires that the message does not exist yet. Even the first attempt needs this condition, because the
+        # request may be delayed and reach the server after its own retry.
         is_absent = request.compare.add()
         is_absent.key = namespace + to_bytes(caller_id_key or next(iter(batch.messages)))
         is_absent.target = _CREATE
@@ -352,9 +355,9 @@ class Topic:
                 f"{size} bytes to topic {self.name!r}: the limit is {MESSAGE_BYTES_MAX} per publish; store "
                 "large data elsewhere and publish a reference"
             )
-        # Passing empty headers stores the ordering key as metadata, so that a generated id stays short and free of user
-        # data. A message with the caller's id and no headers keeps the key format of earlier releases instead, so that
-        # their publishers recognise it as a duplicate.
+        # If the id is generated, empty headers make `encode_metadata` store the ordering key as metadata, which keeps
+        # the id short and free of user data. If the caller chose the id and passed no headers, the message keeps the
+        # key format of earlier releases, so that publishers running those releases recognise a duplicate.
         if id is None and key is not None and headers is None:
             headers = {}
         metadata = encode_metadata(headers, key=key, in_id=id is None and key is None and not is_prepared)
@@ -474,7 +477,8 @@ class Topic:
                 client, what, deletes, if_permitted=hooks, in_use=members, force=force, timeout=timeout
             )
 
-        # Check the groups of the later txns for running members first, so that an InUseError leaves the topic intact.
+        # Deleting many groups takes several txns. Before the first txn deletes anything, check that the other txns'
+        # groups have no running members, so that an InUseError leaves the topic intact.
         for step in steps[1:]:
             await remove(step, [])
         removed = 0
@@ -484,7 +488,8 @@ class Topic:
                 prefixes = keys.messages, keys.buckets, keys.groups, *keys.dead_letters()
                 deletes += [Delete(keys.floor), *(Delete(prefix, prefix=True) for prefix in prefixes)]
             removed += await remove(step, deletes, [keys.hook_queue(group) for group in step])
-        # Revoking the leases of the deleted time buckets makes running publishers create a new bucket.
+        # A time bucket holds the lease that expires the messages of one period. Revoking the leases of the deleted
+        # buckets makes running publishers create a new bucket.
         for item in keys.live(buckets):
             with suppress(LeaseNotFoundError):
                 await client.revoke_lease(item.lease_id, timeout=timeout)

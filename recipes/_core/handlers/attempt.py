@@ -70,7 +70,7 @@ class Claim(HeldRight, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Handler(Generic[T]):
-    """A function for jobs, messages or cron runs, and the rules of its attempts.
+    """A function that handles jobs, messages or cron runs, together with its timeout and hooks.
 
     Attributes:
         function: Takes one item. It runs on the event loop, unless it is an
@@ -90,7 +90,7 @@ class Handler(Generic[T]):
 
     @classmethod
     def checked(cls, function: Callable[[T], object], timeout: float | timedelta | None = None) -> Handler[T]:
-        """Validate a caller's arguments."""
+        """Create a handler after validating the function and the timeout."""
         return cls(check_function("handler", function), check_timeout(timeout))
 
 
@@ -139,7 +139,10 @@ class Attempt(Generic[T]):
         self._follower: Attempt[T] | None = None
         self._began_at = 0.0
         self._returned_at = 0.0
-        """When a plain function returned. Its thread records this, so that the duration excludes the thread switch."""
+        """The time at which a synchronous handler returned.
+
+        The handler's thread records the time, so that the measured duration excludes the switch to the event loop.
+        """
         self._is_traced = False
         self._has_ended = False
         if held is not None:
@@ -194,9 +197,10 @@ class Attempt(Generic[T]):
         self._after(seconds, self._time_out)
 
     def _begin(self) -> None:
-        """Check that the attempt is not stopped and still has its claim, and mark it as begun, so that it counts.
+        """Mark the attempt as begun, or raise if it was stopped or has lost its claim on the item.
 
-        Checking the claim also compares the clock with the lease's deadline.
+        From here on, the attempt adds to the item's attempt count. A claim is also considered lost if its lease's
+        deadline has passed.
         """
         self._signal.check()
         if self._held is not None:
@@ -219,8 +223,8 @@ class Attempt(Generic[T]):
     def _run_on_loop(self, work: Coroutine[Any, Any, None]) -> None:
         loop = self._runner.loop
         factory = loop.get_task_factory()
-        # An eager task factory would start the task immediately, in a context that may already be entered. That error
-        # breaks the whole event loop, so such a factory is bypassed.
+        # An eager task factory would start the task immediately, while `_context` may already be entered. Entering a
+        # context twice raises an error that breaks the whole event loop, so such a factory is bypassed.
         if factory is not None and _is_eager(factory):
             self._task = asyncio.Task(work, loop=loop, name="recipes-job", context=self._context)
         else:
@@ -233,10 +237,10 @@ class Attempt(Generic[T]):
             self._task = None
 
     def _task_ended(self, task: asyncio.Task[None]) -> None:
-        """Free the slot when the task that settles the item is done.
+        """Free the attempt's concurrency slot when the task that stores the outcome is done.
 
-        The task of an earlier step gets here only if it was cancelled before it began, or was interrupted by Ctrl-C.
-        The attempt then ends as in a drain.
+        A task that prepares or calls the handler triggers this callback only if the task was cancelled before it began,
+        or was interrupted by Ctrl-C. The attempt then ends as if a shutdown had stopped it.
         """
         error = None if task.cancelled() else task.exception()
         if not self._has_ended:
@@ -252,7 +256,7 @@ class Attempt(Generic[T]):
 
     @property
     def is_on_thread(self) -> bool:
-        """Whether a plain function is running, and has not been abandoned."""
+        """Whether a synchronous handler is running on a thread, and the attempt is still waiting for its result."""
         return self._thread is not None
 
     def _call_on_thread(self) -> None:
@@ -272,15 +276,15 @@ class Attempt(Generic[T]):
         return result
 
     def _leave_thread(self) -> None:
-        """Notify the event loop, and start the next prefetched item from this thread without waiting for the loop."""
+        """Tell the event loop that the handler has ended, and start the next prefetched item from this thread."""
         follower = self._follower
         if follower is not None and has_provider():
-            # Tracing may have been configured only just now. A span can start only on the event loop, so the next
-            # attempt runs without one.
+            # Tracing may have been enabled while the previous handler was running. A span can start only on the event
+            # loop, and this code runs on a worker thread, so the next attempt gets no span.
             follower._begin_trace(has_span=False)
         self._runner.post(self._thread_ended, is_urgent=follower is None)
         if follower is not None:
-            # A context can be entered by only one thread at a time, and the event loop may enter the original.
+            # The context is copied, because only one thread at a time can enter it, and the event loop may need to.
             follower._context.copy().run(follower._call_on_thread)
 
     def _thread_ended(self) -> None:
@@ -313,7 +317,7 @@ class Attempt(Generic[T]):
 
     @property
     def running_since(self) -> float | None:
-        """When the function began, on the monotonic clock, or None if it has not or the attempt has ended."""
+        """The monotonic time at which the handler began, or None before it begins and after the attempt ends."""
         if self._has_ended:
             return None
         return self._began_at or None
@@ -324,7 +328,10 @@ class Attempt(Generic[T]):
         return self._handler.timeout
 
     def became_long(self, seconds: float, allowed_seconds: float) -> None:
-        """React to a function that has run for ``seconds``, and will be overdue after ``allowed_seconds`` in total."""
+        """Let a subclass react to a long-running handler call.
+
+        The call has run for ``seconds`` so far, and counts as overdue once it has run for ``allowed_seconds``.
+        """
 
     def way_out(self) -> str:
         """Return advice for an operator on how to end this call if it hangs."""
@@ -335,12 +342,12 @@ class Attempt(Generic[T]):
     def stop(self, reason: StopReason) -> None:
         """Set the stop signal, and cancel an async function.
 
-        If a drain ends while the item is being settled, the attempt stops waiting, and the write continues in the
-        background.
+        If the drain period runs out while the item's outcome is being stored, the attempt stops waiting for that write,
+        which continues in the background.
         """
         if self._has_ended:
             if reason is StopReason.DRAIN and self._task is not None:
-                # The cancellation is deferred, because a task that is cancelled before it starts would settle nothing.
+                # The cancellation is deferred so that the task can start. Otherwise it would never store the outcome.
                 self._runner.loop.call_soon(self._task.cancel)
             return
         self._signal.set(reason)
@@ -360,7 +367,8 @@ class Attempt(Generic[T]):
             self._logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
 
     def _claim_lost(self) -> None:
-        # Settling a job gives up its claim, which also sets `lost`. That is no reason to stop the attempt.
+        # `lost` is also set when a job releases its claim on purpose, for example by being acknowledged. Only an
+        # unintended loss stops the attempt.
         if self._held is not None and not self._held._given_up:
             self.stop(StopReason.LOST)
 
@@ -396,7 +404,7 @@ class Attempt(Generic[T]):
     # settling the item and freeing the slot
 
     def _end(self, error: BaseException | None) -> None:
-        """Settle the item with the function's outcome, once."""
+        """End the attempt, and start storing the handler's success or failure. Later calls do nothing."""
         if self._has_ended:
             return
         failure = self._failure(error)
@@ -443,7 +451,7 @@ class Attempt(Generic[T]):
         return TimeoutError(f"the handler timed out after {self._handler.timeout:g} s")
 
     async def _conclude(self, failure: BaseException | None) -> None:
-        """Settle the item, and report a failure while the attempt's span is still current."""
+        """Store the item's outcome, and report any failure while the attempt's tracing span is still active."""
         is_fault = isinstance(failure, Exception) and not isinstance(failure, AttemptStoppedError)
         try:
             with past_deadline(self._signal.reason is StopReason.DRAIN):
@@ -457,7 +465,7 @@ class Attempt(Generic[T]):
             self.trace.failed(asyncio.CancelledError())
 
     async def _recover_or_report(self, error: Exception) -> bool:
-        """Pass a failure to ``on_error``, and return whether that leaves nothing to log or settle.
+        """Pass a failure to the ``on_error`` hook, and return True if the hook has dealt with it completely.
 
         Otherwise the failure is logged immediately, because settling the item may take a long time.
         """
@@ -508,7 +516,7 @@ class Attempt(Generic[T]):
         return () if self._held is None else (self._held,)
 
     def _returned_late(self) -> None:
-        """React to the end of an abandoned function. This may be called more than once."""
+        """Let a subclass react when a handler ends after :meth:`abandon`. This may be called more than once."""
 
     def _ack_later(self) -> bool:
         """Queue the acknowledgement of a success for a later, shared request. Return False if that is not possible."""

@@ -49,16 +49,19 @@ CACHED_START_SECONDS = 2.0
 """Timeout of the first listing when a cached state is available."""
 
 RECHECK_SECONDS_MAX = 5.0
-"""Maximum jitter before the verification after a reconnect, to avoid a thundering herd."""
+"""The maximum random delay before a reconnected mirror is compared with the store, to avoid a thundering herd."""
 
 RELIST_SECONDS_MAX = 1.0
 """Maximum jitter before relisting after the store was replaced, to avoid a thundering herd."""
 
 REJECTED_RECHECK_SECONDS_MAX = 30.0
-"""The maximum backoff between verifications that the cluster rejects while the watch is still running."""
+"""The maximum backoff between attempts to compare the mirror with the store, if the cluster rejects those reads."""
 
 STALE_PROBLEM_SECONDS = 10.0
-"""A view reports a problem after being stale for this long. A failover, an election or a restart takes less time."""
+"""A view reports a problem after this many seconds without contact with the cluster.
+
+The value is longer than a normal failover, election or server restart, so those are not reported.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +137,8 @@ class Mirror(WatchSink):
     def reset(self) -> None:
         """Forget the state of a closed mirror, so that it can be started again."""
         self._subscription: Subscription | None = None
-        # The mirror remembers its watch hub in order to notice that the client was closed. Asking the client would not
-        # show that, because a service's client replaces a closed hub.
+        # `_watches` is the hub that manages the client's watches, and it closes when the client does. The mirror keeps
+        # its own reference to notice the closing, because a service's client replaces a closed hub with a new one.
         self._watches: WatchHub | None = None
         self._relisting: asyncio.Task[None] | None = None
         self._rechecking: asyncio.Task[None] | None = None
@@ -143,7 +146,8 @@ class Mirror(WatchSink):
         self._stale_since: float | None = None
         self._stale_timer: asyncio.TimerHandle | None = None
         self._comparison_timer: asyncio.TimerHandle | None = None
-        # The connection that served the last listing. If the watch starts on another one, the mirror is verified.
+        # This is the connection that served the last listing. If the watch starts on a different connection, the mirror
+        # is compared with the store again.
         self._listed_on: object = None
         self._proof = MirrorProof(self._key, self._end, 0)
         self._missed_through = 0
@@ -182,14 +186,14 @@ class Mirror(WatchSink):
             self.relist()
 
     def wake(self) -> None:
-        """Resume watching if this is a forked child that has not done so yet. Called before reads."""
+        """Resume watching in a forked child, if the watch has not resumed yet. Call this before reading the mirror."""
         notice_fork()
         if self._stale_since is not None:
             self._client._core.wake()
 
     @property
     def published_revision(self) -> int:
-        """Like ``revision``, for other threads: it advances only after ``on_change`` has applied the changes."""
+        """The revision that other threads may read. It advances only after ``on_change`` has applied the changes."""
         self.wake()
         return self._published_revision
 
@@ -209,10 +213,10 @@ class Mirror(WatchSink):
         return 0.0 if since is None else now() - since
 
     def was_missed(self, change: Change) -> bool:
-        """Return whether a change that is being reported happened while the mirror was cut off.
+        """Return whether ``change`` happened while the mirror was disconnected from the cluster.
 
-        The mirror also counts as cut off if its connection stalled without breaking. An unanswered ping or a delayed
-        lease renewal reveals such a stall.
+        The mirror also counts as disconnected if its connection stalled without breaking. An unanswered ping or a
+        delayed lease renewal reveals such a stall.
         """
         core = self._client._core
         was_stalled = core.watches.was_silent() or any(hub.was_stalled() for hub in core.keepalive_hubs())
@@ -269,7 +273,10 @@ class Mirror(WatchSink):
         self._report_metric()
 
     def start_after_rejection(self, error: ClientError) -> None:
-        """Start with no keys after :meth:`start` has raised, and retry the listing. Requires a ``subject``."""
+        """Start with no keys after :meth:`start` has raised, and retry the listing in the background.
+
+        The mirror must have been created with the ``subject`` argument, which enables such retries.
+        """
         self._started = True
         self._stale_since = now()
         self._watches = self._client._core.watches
@@ -299,22 +306,25 @@ class Mirror(WatchSink):
             await asyncio.wait(tasks)
 
     async def resync(self) -> None:
-        """Force a relist and report the diff, as after a compaction."""
+        """Read all keys again, and pass any differences from the mirrored state to ``on_change``."""
         await self._list_and_take()
 
     def relist(self, delay: float = 0.0) -> None:
-        """Relist in the background after ``delay`` seconds, with retries. Only for a mirror that has no watch."""
+        """Read all keys again in the background after ``delay`` seconds, with retries.
+
+        Call this only while the mirror has no running watch.
+        """
         self._relisting = start_detached(self._relist(delay))
         self._start_stale_timer()
 
     def cancel_recheck(self) -> None:
-        """Cancel the pending verification. The next watch resumption schedules another."""
+        """Cancel the pending check of the mirror against the store. A new check starts when the watch next resumes."""
         if self._rechecking is not None:
             self._rechecking.cancel()
             self._rechecking = None
 
     async def _list_and_take(self) -> bool:
-        """Relist, apply the listing and return True, unless newer events arrived in the meantime.
+        """Read all keys again and apply them. Return False instead if the mirror has closed or has newer events.
 
         Listings are linearizable. If a listing is older than the revision that the mirror had before requesting it, the
         store must have been replaced or restored.
@@ -368,7 +378,10 @@ class Mirror(WatchSink):
         self._unreported = ()
 
     def _interrupted(self, changes: list[Change], state: State, revision: int) -> list[Change]:
-        """Return the changes that were being reported during a fork; the listener may have applied only some."""
+        """Return changes for the keys that ``on_change`` was processing when the process forked.
+
+        The callback may have applied only some of them, so the child reports them again.
+        """
         reported = {change.key for change in changes}
         return [Change(key, None, state.get(key), revision) for key in self._unreported if key not in reported]
 
@@ -389,7 +402,8 @@ class Mirror(WatchSink):
         self._recheck_soon()
 
     def on_silence_ended(self) -> None:
-        # The watch has stayed on the same server, so the silence itself requires no verification.
+        # The server is responding again after a pause. The watch never moved to another server, so the pause is no
+        # reason to verify the mirror.
         self._mark_current()
         # A full comparison with the store may have become due during the silence.
         self._start_recheck()
@@ -473,7 +487,10 @@ class Mirror(WatchSink):
                 await (retry if is_transient(error) else rejections).backoff(error)
 
     def _needs_proof(self) -> bool:
-        """Return whether the mirror has to be verified. After its watch has ended, it relists or stops instead."""
+        """Return whether the mirror has to be verified against the store.
+
+        A mirror whose watch has ended needs no verification, because it either reads all keys again or stops.
+        """
         return self._proof.is_needed and self._subscription is not None and not self._subscription.closed
 
     async def _verify(self) -> bool:
@@ -481,7 +498,8 @@ class Mirror(WatchSink):
         try:
             return await self._client._core.verifier.verify(self._plan_proof, random.random() * RECHECK_SECONDS_MAX)
         except ClientError as error:
-            # A full store may reject the verifying txn but still serve ranges, so that error leads to a relist.
+            # A store that is out of space may reject the verifying txn but still serve range reads. That error is
+            # therefore not raised. Returning False makes the caller read all keys again.
             if is_transient(error) and error.message != NO_SPACE_TEXT:
                 raise
             if isinstance(error, CompactedError) and self._proof.uses_old_revisions:
@@ -496,14 +514,17 @@ class Mirror(WatchSink):
         return self._proof.plan(self.state, self._subscription.next_revision - 1)
 
     async def _list_without_events(self) -> None:
-        """Relist with the watch paused: under a busy prefix, newer events could supersede every listing."""
+        """Read all keys again while the watch is paused.
+
+        If keys change often, a running watch could make every listing outdated before the listing arrives.
+        """
         subscription = self._subscription
         assert subscription is not None
         subscription.pause()
         try:
             await self._list_and_take()
         finally:
-            # This has no effect if the listing was applied, because that closes this watch and starts a new one.
+            # Resuming has no effect if the listing was applied, because `apply_listing` has replaced this watch.
             subscription.resume()
 
     def on_interrupted(self) -> None:
@@ -545,7 +566,7 @@ class Mirror(WatchSink):
         self._end_with(error)
 
     def _end_with(self, error: ClientError) -> None:
-        # The cluster has responded, so its error is reported instead of the view's staleness.
+        # The cluster is reachable but has returned an error. Report that error, and not that the view is stale.
         self._cancel_stale_timer()
         if self._rejected is not None and not self._is_client_closed:
             self.relist(self._rejected.report(error, self._key, self._end))

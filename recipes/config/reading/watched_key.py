@@ -28,7 +28,10 @@ logger = get_logger("recipes.config.follower")
 
 
 class _DocumentMirror(Mirror):
-    """A mirror that reports every relist after a failed watch as a change, and detects a wiped or restored store."""
+    """A mirror of the configuration's document that detects a wiped or restored store.
+
+    When the mirror reads its keys again after a failed watch, it calls ``on_change`` even if no key differs.
+    """
 
     def __init__(self, client: Client, key: bytes, on_replaced: Callable[[], None], **options: Any) -> None:
         super().__init__(client, key, **options)
@@ -42,8 +45,9 @@ class _DocumentMirror(Mirror):
     def apply_listing(self, state: State, revision: int, *, first: bool = False) -> None:
         failure, self._failure = self._failure, None
         is_replaced = isinstance(failure, StoreReplacedError) or revision < self.revision
-        # A listing does not show changes that were undone while the watch was down, so it always counts as a change.
-        # The first listing after starting during an outage counts too, because the history can now be read.
+        # The document may have changed and changed back while the watch was down, so `on_change` is called even if the
+        # listing shows no difference. It is also called for the first listing after a start during an outage, because
+        # the configuration's version history has only now become readable.
         was_down = failure is not None or not self.revision
         super().apply_listing(state, revision, first=first or was_down)
         if is_replaced:
@@ -106,7 +110,10 @@ class WatchedKey:
 
     @property
     def is_consistent(self) -> bool:
-        """Whether the state may be applied. It is False while the document is read again after a rollout has ended."""
+        """Whether the mirrored document and canary rollout are consistent with each other, and so may be applied.
+
+        After a rollout ends, this is False until the document has been read again.
+        """
         return self._catching_up is None
 
     @property
@@ -138,7 +145,7 @@ class WatchedKey:
         return {self.prefix: state[self.prefix]} if self.prefix in state else {}
 
     async def start(self, cached: Snapshot | None, *, has_default: bool) -> None:
-        """List the keys and start watching. A closed key can be started again.
+        """List the keys and start watching. This may be called again after :meth:`close`.
 
         Args:
             cached: The state to start from if the cluster is unreachable.
@@ -151,8 +158,8 @@ class WatchedKey:
         self.rollout.reset()
         await concurrently(*(self._start(mirror, cached, has_default) for mirror in (self.rollout, self.document)))
         self._is_started = True
-        # The rollout is requested first, but a server may reorder the two reads. If a promotion came between them, the
-        # old document would appear without its rollout.
+        # The canary rollout is requested before the document, but a server may reorder the two reads. If the canary was
+        # promoted between them, this process would see the old document and no rollout, so it reads the document again.
         if self.rollout.revision > self.document.revision:
             catching_up = self.catch_up()
             if self.is_reachable:
@@ -160,7 +167,8 @@ class WatchedKey:
 
     async def _start(self, mirror: Mirror, cached: Snapshot | None, has_default: bool) -> None:
         try:
-            # The reloader reports a start without the cluster as a problem, so a warning here would repeat it.
+            # If the cluster is unreachable at startup, the reloader reports that. The mirror logs at DEBUG level to
+            # avoid a duplicate warning.
             await mirror.start(None if cached is None else self._part(cached, mirror), log_level=logging.DEBUG)
         except (UnavailableError, DeadlineExceededError) as error:
             if not has_default:
@@ -173,7 +181,7 @@ class WatchedKey:
         return Snapshot(rollout if mirror is self.rollout else self._document_in(cached.state), cached.age_seconds)
 
     async def resync(self) -> None:
-        """Read both keys again."""
+        """Read the canary rollout and the document from the store again."""
         try:
             await self.rollout.resync()
             await self.document.resync()
@@ -196,7 +204,7 @@ class WatchedKey:
             await asyncio.wait({task})
 
     def catch_up(self) -> asyncio.Task[None]:
-        """Bring the document up to the revision of the rollout's mirror, and then report a change."""
+        """Start a task that rereads the document until it is as recent as the rollout, and then calls ``on_change``."""
         if self._catching_up is None:
             self._catching_up = start_detached(self._catch_up())
         return self._catching_up

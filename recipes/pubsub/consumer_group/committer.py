@@ -45,7 +45,10 @@ EXTRA_WRITES_MAX = 90
 """Maximum dead-letter writes and deletions per commit, within the limit of 128 operations per txn."""
 
 SKIPS_MAX = 20
-"""The maximum number of completed skip requests that one commit deletes, within the limit of 128 operations per txn."""
+"""The maximum number of an operator's requests to skip a message that one commit deletes after carrying them out.
+
+The maximum keeps the commit within the limit of 128 operations per txn.
+"""
 
 POSTPONED_SECONDS = 1.0
 """The interval between attempts to write a dead letter that a full store has rejected."""
@@ -65,10 +68,10 @@ class Committer:
     """Writes a shard's progress and dead letters from its backlog to the store.
 
     Attributes:
-        revision: The mod revision of the record, or 0 if it does not exist.
-        revived_deleted_at: The revision of the last commit that deleted a revived message.
+        revision: The mod revision of the shard's progress record, or 0 if the record does not exist.
+        revived_deleted_at: The revision of the last commit that deleted a retried dead letter.
         is_dirty: Whether the backlog has changed since the last commit began. The shard sets it.
-        long_calls: The long calls that are running, oldest first. The shard maintains the list.
+        long_calls: The handler calls that have been running for a long time, oldest first. The shard updates the list.
     """
 
     def __init__(
@@ -111,7 +114,7 @@ class Committer:
         return self._resume_at if self._backlog.postponed else math.inf
 
     def committed(self) -> asyncio.Future[None]:
-        """Return a future for the outcome of the commit that covers everything settled so far."""
+        """Return a future that completes when the outcomes of all messages handled so far are committed."""
         self._waiters.append(asyncio.get_running_loop().create_future())
         return self._waiters[-1]
 
@@ -163,9 +166,10 @@ class Committer:
     async def _count_handled_late(self, late: list[Message], charged_at: int) -> None:
         """Subtract messages from the group's count of lost messages, because they were handled after their deletion.
 
-        ``late`` has the settled messages at or below the topic's floor, and ``charged_at`` is the revision at which
-        retention last raised that floor. Messages that still existed at that revision were never counted as lost, even
-        if they have expired since. That happens when the messages of one txn have different lifetimes.
+        ``late`` has the handled messages at or below the topic's floor, the offset up to which retention has deleted
+        messages. ``charged_at`` is the revision at which retention last raised the floor. A message that still existed
+        at that revision was never counted as lost, so it is not subtracted. Such a message can exist because the
+        messages of one txn share an offset but may have different lifetimes.
         """
         try:
             try:
@@ -179,7 +183,10 @@ class Committer:
             await count_handled_late(self._client, self._keys, self._group, count)
 
     async def _stored_at(self, revision: int, messages: list[Message]) -> set[tuple[str, int]]:
-        """Return the ids and offsets of the shard's messages at a revision, within the offsets of ``messages``."""
+        """Return the ids and offsets of the shard's messages that existed at ``revision``.
+
+        Only the range from the lowest to the highest offset in ``messages`` is read.
+        """
         first, end = self._keys.span(self._partition.number, self._backlog.shards)
         offsets = [message.offset for message in messages]
         found = await self._client.range(
@@ -193,7 +200,7 @@ class Committer:
         return {(self._keys.message_id(item.key), item.mod_revision) for item in found}
 
     def _finish_ends(self) -> None:
-        """Record that the writes which :meth:`_add_ends` selected are committed."""
+        """Update the backlog after a successful commit, and log the dead letters that the commit has written."""
         for message in self._ended:
             self._backlog.forget(message)
             self.revived_deleted_at = self.revision
@@ -208,7 +215,8 @@ class Committer:
                 extra={**self._fields, "message_id": message.id, "attempt": dead.tries},
             )
         self._backlog.forget_skips(self._skips)
-        # The store had room for these dead letters, so the next commit tries twice as many of the postponed ones.
+        # Dead letters are postponed while the store is full. This commit's letters fitted, so the next commit tries to
+        # write twice that number of postponed letters.
         self._backlog.resume(2 * len(self._pending))
         self._letters.clear()
         self._pending.clear()
@@ -217,7 +225,8 @@ class Committer:
     async def _commit_as_space_allows(self, owner: int) -> tuple[KeyValue | None, int]:
         """Commit, and leave out more details each time that a full store rejects the txn.
 
-        Return the topic's floor key, and how many of the backlog's settled messages the commit covers.
+        Return the key that records how far retention has deleted the topic's messages, and the number of messages in
+        ``backlog.settled`` that the commit covers.
         """
         is_shortened = False
         has_details = True
@@ -316,7 +325,7 @@ class Committer:
                 return floor
 
     def _add_ends(self) -> None:
-        """Select the extra writes for this commit: deletions of revived messages, and new dead letters."""
+        """Select this commit's extra writes: new dead letters, and deletions of letters whose retry has finished."""
         if self._pending or self._ended:
             # The writes of a failed commit are retried before any new ones are added.
             return

@@ -50,7 +50,10 @@ WOULD_BLOCK = "this call would block the service's event loop: use an async def,
 
 @dataclass(frozen=True, slots=True)
 class LockSpec:
-    """The arguments of ``svc.lock``, or of one call of a locked function. ``label`` names the lock in messages."""
+    """The arguments of ``svc.lock``, or of one call of a locked function.
+
+    ``label`` is the text that identifies the lock in log and error messages.
+    """
 
     runtime: Runtime
     label: str
@@ -65,7 +68,7 @@ class LockSpec:
     template: str | None = None
     """The lock's name before its placeholders were filled."""
     hidden_kind_error: str | None = None
-    """The error message to use instead of ``WOULD_BLOCK`` if a decorator makes the function look like a plain one."""
+    """The error message that replaces ``WOULD_BLOCK`` if a decorator makes the locked function look synchronous."""
 
     def create(self) -> Acquirable[Any]:
         """Create the underlying lock or semaphore, whose constructor validates the arguments."""
@@ -163,7 +166,7 @@ class LockEntry:
     def outlast(self, block: LockEntry, future: AnyFuture) -> None:
         """Keep an open block's lock held until a future is done.
 
-        Call this inside that block, on a new entry that has not been entered.
+        Call this method from inside ``block``. ``self`` must be a new entry that has not been entered.
         """
         first: LockEntry = block.call.sharers[0]
         loop = first._loop
@@ -210,7 +213,7 @@ class LockEntry:
 
 
 class BaseServiceLock:
-    """What ``svc.lock`` returns. Tasks and threads may share it: each block acquires the lock separately.
+    """The object that ``svc.lock`` returns. Tasks and threads may share it: each block acquires the lock separately.
 
     A plain ``with`` block holds the lock on the library's background loop, even for an async service. That service's
     own event loop may not be running, or may end before the block does.
@@ -242,7 +245,7 @@ class BaseServiceLock:
         leave(self._callers_entry(), kind, error, traceback)
 
     def hold_until(self, future: AnyFuture) -> None:
-        """Keep the lock of the caller's open block until a future is done."""
+        """Keep the lock of the caller's current ``with`` block held until ``future`` is done."""
         LockEntry(self._spec, self._spec.create(), []).outlast(self._callers_entry(), future)
 
     def _new_entry(self) -> LockEntry:
@@ -254,7 +257,7 @@ class BaseServiceLock:
         return LockEntry(self._spec, lock, self._entered)
 
     def _entry_for_thread(self) -> LockEntry:
-        """Return the entry of a ``with`` block, or raise if this thread must not block."""
+        """Create the :class:`LockEntry` for a ``with`` block. A subclass raises if this thread must not block."""
         return self._new_entry()
 
     def _expose(self, held: object) -> object:
@@ -262,7 +265,7 @@ class BaseServiceLock:
         raise NotImplementedError
 
     def _callers_entry(self) -> LockEntry:
-        """Return the caller's innermost entry.
+        """Return the :class:`LockEntry` of the innermost block that the calling task or thread has entered.
 
         The caller may own no entry, because an abandoned generator can be closed by another task or thread. In that
         case, prefer an entry from the current context, and then an entry whose owner has ended.
@@ -277,7 +280,8 @@ class BaseServiceLock:
 
         return max(entries, key=likelihood)
 
-    # This method only explains a mistake. It is hidden from type checkers, so that they still reject `@svc.lock`.
+    # `__call__` exists only to raise a helpful error if `svc.lock` is used as a decorator. The method is hidden from
+    # type checkers, so that they still reject `@svc.lock`.
     if not TYPE_CHECKING:
 
         def __call__(self, *_: object) -> NoReturn:

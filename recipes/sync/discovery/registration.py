@@ -79,8 +79,9 @@ class Registration(Openable):
     def session(self) -> Session | None:
         """The session that holds the record. None between sessions and while the instance is unhealthy.
 
-        You may attach locks or other keys to it. So once you have read this property, that session's lease is revoked
-        when the session is lost, even if the server still has it, and the instance is registered again.
+        You may attach locks or other keys to the session, and they must not outlive it. So once you have read this
+        property, losing the session revokes its lease, even if the lease has not expired on the server. The instance is
+        then registered again.
         """
         return cast("Session | None", self._wrap(self._inner.session))
 
