@@ -50,6 +50,9 @@ COPY_CHARS_MIN = 6
 TYPO_SIMILARITY_MIN = 0.75
 """How similar an unknown name must be to a secret's name: "passwd" is, "port" is not."""
 
+_SEARCHED_PREFIXES_MAX = 100
+"""Searching a long value for this many prefixes is still faster than looking up each of its substrings."""
+
 _YAML_MERGE = "tag:yaml.org,2002:merge"
 
 
@@ -237,8 +240,11 @@ def _copies(plain: Json, secrets: Iterable[str]) -> Iterator[Path]:
             by_prefix.setdefault(secret[:COPY_CHARS_MIN], set()).add(secret)
     for path, value in walk(plain) if by_prefix else ():
         text = str(value) if isinstance(value, str | int) else ""
-        pieces = {text[start : start + COPY_CHARS_MIN] for start in range(len(text) - COPY_CHARS_MIN + 1)}
-        groups = [by_prefix[piece] for piece in pieces if piece in by_prefix]
+        if len(by_prefix) <= _SEARCHED_PREFIXES_MAX:
+            groups = [group for prefix, group in by_prefix.items() if prefix in text]
+        else:
+            pieces = (text[start : start + COPY_CHARS_MIN] for start in range(len(text) - COPY_CHARS_MIN + 1))
+            groups = [by_prefix[prefix] for prefix in by_prefix.keys() & pieces]
         if any(text in group for group in groups) or any(secret in text for group in groups for secret in group):
             yield path
 

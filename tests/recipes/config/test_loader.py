@@ -5,6 +5,8 @@ from __future__ import annotations
 import cProfile
 import json
 import os
+import random
+import tracemalloc
 from typing import Any
 from unittest.mock import Mock
 from uuid import uuid4
@@ -14,6 +16,7 @@ import yaml
 from pydantic import AliasChoices, BaseModel, Field, SecretStr, field_validator, model_validator
 
 from recipes.config.documents.document import has_field, read_document
+from recipes.config.json_schema.redaction import _copies
 from recipes.config.model.binding import Binding
 from recipes.config.reading.loader import LoadedConfig, Loader
 from tests.recipes.config.writer import Writer
@@ -158,3 +161,17 @@ def test_applications_own_yaml_constructor_runs_for_each_parse(monkeypatch: pyte
     for password in ("old", "rotated"):
         monkeypatch.setenv("PASSWORD", password)
         assert read_document("password: !env:PASSWORD", "yaml") == {"password": password}
+
+
+@pytest.mark.parametrize("count", [1, 300])
+def test_copy_of_a_secret_in_a_long_value_is_found_with_little_memory(count: int) -> None:
+    secrets = [f"{number:03}-key" for number in range(count)]
+    bundle = random.Random(0).randbytes(15_000).hex()
+    document: Any = {"bundle": bundle + secrets[-1], "similar": "000-kez"}
+    tracemalloc.start()
+    try:
+        assert list(_copies(document, secrets)) == [("bundle",)]
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 30 * len(bundle)
