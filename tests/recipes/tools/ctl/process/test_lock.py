@@ -46,11 +46,12 @@ async def test_kvctl_forced_lock_release_prints_the_holder_and_stops_the_holders
 
 async def test_command_in_the_manual_breaks_a_lock(endpoint: str, kv: Client) -> None:
     page = await asyncio.to_thread((Path(__file__).parents[5] / "docs/reference/locks.md").read_text, "utf-8")
-    (command,) = re.findall(r"To break a lock by force, run `kvctl (.+?) NAME`", page)
+    (command,) = re.findall(r"## Break a lock\s+`kvctl (.+?)`", page)
     async with Lock(kv, "locks/nightly", ttl=200, on_lost="event") as held:
         assert await kv.get("locks/nightly") is None
         assert (await kv.range("locks/nightly/", prefix=True)).count == 1
-        assert (await kvctl_here(endpoint, *command.split(), "locks/nightly"))[0] == 0
+        arguments = command.replace("NAME", "locks/nightly").replace("TOKEN", str(held.fencing_token)).split()
+        assert (await kvctl_here(endpoint, *arguments))[0] == 0
         await eventually(held.lost.is_set)
 
 
