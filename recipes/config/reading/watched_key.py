@@ -217,8 +217,8 @@ class WatchedKey:
             except ClientError as error:
                 await retry.backoff(error)
             else:
-                # A fresh read can be older than the rollout's mirror only if the store was replaced. Wait for that
-                # mirror to notice.
+                # The document was just read, so its revision can be lower than the rollout's only if the store was
+                # wiped or restored. Wait for the rollout's mirror to detect the new store and read its key again.
                 if self.rollout.revision > self.document.revision:
                     await retry.backoff()
         self._catching_up = None

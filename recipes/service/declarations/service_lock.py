@@ -42,7 +42,8 @@ logger = for_recipe(get_logger(__name__), "locks")
 RECORDED_USES_MAX = 1024
 """The maximum number of lock names that are recorded for ``kvctl role grant-service``.
 
-That command needs only the names that are used at import time, while a running program may use any number.
+The limit bounds memory use, because a running program may generate any number of names. The command needs only the
+names that are used at import time, and those are recorded first.
 """
 
 WOULD_BLOCK = "this call would block the service's event loop: use an async def, and await it"
