@@ -549,7 +549,8 @@ class Server:
     def _start_manager_if_needed(self, *, is_asked: bool = False) -> None:
         """Start the cluster manager on a member that was started without ``--join``, if the manager is now needed.
 
-        It is needed once the cluster has a join token, or when a local command connects to it (``is_asked``).
+        The manager is needed once the cluster has a join token. It is also needed when a connection for it arrives
+        (``is_asked``), provided that the data directory contains ``CLUSTER_FOLDER``.
         """
         if self._cluster_manager:
             return
@@ -622,7 +623,10 @@ async def _report_waiting(config: Config) -> None:
 
 
 def _tls_credentials(config: Config, peers: Credentials) -> list[Credentials]:
-    """Return the client and peer TLS credentials, omitting either if none of the corresponding URLs uses TLS."""
+    """Return the client and peer TLS credentials, omitting either if none of the corresponding URLs uses TLS.
+
+    The URLs are checked because certificate files may be configured even for ports without TLS.
+    """
     sides = []
     for_clients = (*config.listen_client_urls, *config.listen_client_http_urls, *config.listen_metrics_urls)
     if any(address_of(url).secure for url in for_clients):

@@ -375,8 +375,9 @@ class Raft:
         kind = message.type
         if kind is MessageType.APPEND or kind is MessageType.HEARTBEAT:
             # The response tells the sender about the higher term, which matters in two cases. The sender may be a
-            # deposed leader that has to step down. Or this member incremented its term while partitioned, and cannot
-            # rejoin until the current leader steps down and a new election is held.
+            # deposed leader that has to step down. Or this member incremented its term while partitioned, and the
+            # others ignore its vote requests because they have a leader. This member then cannot rejoin until that
+            # leader steps down and a new election is held.
             self._promise(MessageType.APPEND_RESPONSE, message.from_id)
         elif kind is MessageType.PRE_VOTE:
             self._reject_vote(MessageType.PRE_VOTE_RESPONSE, message.from_id)

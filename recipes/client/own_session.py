@@ -1,7 +1,7 @@
 """The private session of one lock acquisition. Later acquisitions may reuse the session's lease.
 
-The lock's holder sees an ordinary session that ends when the lock is released. The lease is reused only if no key can
-be attached to it. That is certain if the holder's keys were confirmed deleted and the application never read the lease
+The lock's holder sees an ordinary session that ends when the lock is released. The lease is reused only if it certainly
+has no keys. That is the case if the holder's keys were confirmed deleted and the application never read the lease
 ID, without which the application cannot attach keys of its own.
 
 Only locks use this module. It belongs to the client package because it changes a session's private state.

@@ -276,7 +276,10 @@ class Attempt(Generic[T]):
         return result
 
     def _leave_thread(self) -> None:
-        """Tell the event loop that the handler has ended, and start the next prefetched item from this thread."""
+        """Tell the event loop that the handler has ended, and start the next prefetched item from this thread.
+
+        Starting the item here avoids waiting for the event loop.
+        """
         follower = self._follower
         if follower is not None and has_provider():
             # Tracing may have been enabled while the previous handler was running. A span can start only on the event
