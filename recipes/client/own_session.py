@@ -64,7 +64,8 @@ class RecyclingSession:
         keeper = session._keeper
         if keeper is None or keeper.lease_id not in unnamed_leases or session.state is not SessionState.CONNECTED:
             return False
-        # Code that still uses this session gets an ID that no server knows, so it cannot affect the lease's next user.
+        # Give this session a lease ID that no server knows, so that code that still uses the session cannot affect the
+        # real lease's next user.
         session._lease_id = new_lease_id()
         spares = session.client._core.spare_leases()
         # `unnamed_leases` holds the leases whose IDs the application has never read. It is checked again, because

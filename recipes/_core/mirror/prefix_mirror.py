@@ -168,7 +168,8 @@ class Mirror(WatchSink):
         """Schedule a resync in a forked child; the inherited watch belongs to the parent."""
         keep((self._subscription, self._relisting, self._rechecking, self._listed_on, self._watches))
         self._subscription = None
-        # The parent's watch hub may have been closed with its event loop, which must not stop the child's mirror.
+        # Forget the parent's `WatchHub`, which may have closed with the parent's event loop. A closed hub would make
+        # the child's mirror conclude that its client is closed, and stop.
         self._watches = None
         self._relisting = None
         self._rechecking = None
@@ -223,7 +224,7 @@ class Mirror(WatchSink):
         return change.revision <= self._missed_through or was_stalled
 
     def check_started(self) -> None:
-        """Reject reads before the first listing, because an unknown state is not an empty state.
+        """Raise if the mirror has not started, so that readers do not mistake its empty state for an empty prefix.
 
         Raises:
             RuntimeError: the mirror has not started.
@@ -263,7 +264,7 @@ class Mirror(WatchSink):
                 self._logger.log(log_level, "%s starts %s: the cluster is unreachable (%s)", self._subject, what, cause)
             self._started = True
             self._stale_since = now() - cached.age_seconds
-            # The revision stays 0: the cluster may come back at an older revision than the cache.
+            # `self.revision` stays 0, because the cluster may come back at a revision older than the cached one.
             self.state = dict(cached.state)
             self.relist()
             self._on_change([Change(key, None, kv, 0) for key, kv in cached.state.items()])
@@ -324,7 +325,9 @@ class Mirror(WatchSink):
             self._rechecking = None
 
     async def _list_and_take(self) -> bool:
-        """Read all keys again and apply them. Return False instead if the mirror has closed or has newer events.
+        """Read all keys again, replace the state with that listing, and return True.
+
+        Discard the listing and return False if, during the read, the mirror closed or received newer events.
 
         Listings are linearizable. If a listing is older than the revision that the mirror had before requesting it, the
         store must have been replaced or restored.
@@ -405,7 +408,7 @@ class Mirror(WatchSink):
         # The server is responding again after a pause. The watch never moved to another server, so the pause is no
         # reason to verify the mirror.
         self._mark_current()
-        # A full comparison with the store may have become due during the silence.
+        # A full comparison with the store may have become due while the server was not responding.
         self._start_recheck()
 
     def _end_outage(self) -> None:
@@ -566,7 +569,8 @@ class Mirror(WatchSink):
         self._end_with(error)
 
     def _end_with(self, error: ClientError) -> None:
-        # The cluster is reachable but has returned an error. Report that error, and not that the view is stale.
+        # The cluster is reachable but has returned an error. Cancel the timer that would report the view as stale, so
+        # that only the error is reported.
         self._cancel_stale_timer()
         if self._rejected is not None and not self._is_client_closed:
             self.relist(self._rejected.report(error, self._key, self._end))

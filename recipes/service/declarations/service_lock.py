@@ -190,8 +190,8 @@ class LockEntry:
             self.call.sharers.append(self)
             future.add_done_callback(lambda _: post_unless_closed(loop, lambda: start_task(release())))
         except BaseException:
-            # After an interrupt such as Ctrl-C, the callback may be missing, and this entry would hold the lock
-            # forever.
+            # An interrupt such as Ctrl-C may have arrived before the callback was added. Remove this entry, because
+            # without the callback it would hold the lock forever.
             with suppress(ValueError):
                 self.call.sharers.remove(self)
             raise
@@ -223,7 +223,7 @@ class BaseServiceLock:
     def __init__(self, spec: LockSpec) -> None:
         self._spec = spec
         self._entered: list[LockEntry] = []
-        # Creating a lock now reports invalid arguments early. The first block then uses that lock.
+        # The first block's lock is created in advance, so that invalid arguments raise an error immediately.
         self._unused = [spec.create()]
 
     def __enter__(self) -> Any:
@@ -293,7 +293,7 @@ class BaseServiceLock:
 
 
 class ServiceLock(BaseServiceLock):
-    """The lock of an async service: ``async with`` on any event loop, and ``with`` on a thread."""
+    """The lock of an async service. Use ``async with`` on any event loop, or ``with`` in a thread without a loop."""
 
     if TYPE_CHECKING:
 
