@@ -1,7 +1,8 @@
 """Mirrors the document and the canary rollout of one configuration key.
 
-A promotion or an abort is a single txn, but its events may arrive separately. When the rollout is deleted, the document
-is therefore read again before anything is applied, so an instance never briefly reverts to the old version.
+Promoting or aborting a rollout is a single txn, but the watch events for the rollout and the document may arrive
+separately. When the rollout is deleted, the document is therefore read again before anything is applied. Otherwise, an
+instance that uses the canary version could briefly revert to the old document during a promotion.
 """
 
 from __future__ import annotations
@@ -236,7 +237,7 @@ class WatchedKey:
         self._on_change()
 
     def _on_failed(self, error: ClientError) -> None:
-        # Either mirror may already have reported the failure as a problem, in which case a debug record is enough.
+        # Log at DEBUG level if either mirror has already reported the cause of the failure, or the client was closed.
         level = min(self.document.end_level, self.rollout.end_level)
         logger.log(level, "configuration %s stopped reloading: %s", self._key, error)
 
