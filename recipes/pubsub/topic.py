@@ -6,8 +6,8 @@ Keys, below the client's namespace:
 ``topics/<topic>/<id>``       one per message; the first 8 hexadecimal digits of the id select the shard
 ``topics/<topic>/<id>/..``    the same with headers or an ordering key: :mod:`recipes._core.metadata`
 ``topics.floor/<topic>``      the highest offset that was trimmed
-``topics.buckets/<topic>/``   time buckets, and the retention limits as ``policy/live``
-``topics.receipts/<topic>/``  leased proofs of publishes in the caller's own txn: :mod:`recipes._core.handoff`
+``topics.buckets/<topic>/``   the leases that expire messages by age; ``policy/live`` holds the retention limits
+``topics.receipts/<topic>/``  expiring proofs that a ``prepare_publish`` committed: :mod:`recipes._core.handoff`
 ``topics.groups/<topic>/``    consumer group offsets: :mod:`recipes.pubsub.consumer_group.group_subscriber`
 ``topics.dead/<topic>/``      dead letters of consumer groups: :mod:`recipes.pubsub.consumer_group.dead_letters`
 ============================  ==================================================================================
@@ -224,8 +224,8 @@ class Topic:
                 # attempt gets a new lease.
                 await self._retention.drop_bucket(lease_id)
                 continue
-            # Remember the offset as a recent revision of the store. An offset up to `since` is not recent, because it
-            # belongs to an earlier publish with the same id.
+            # Cache the offset for the next call of `recent_revision`. An offset at or below `since` is too old to
+            # cache, because it belongs to an earlier publish with the same id.
             if offset > since:
                 note_revision(self._client, offset)
             await self._retention.published(len(batch.messages), batch.size)
@@ -297,13 +297,14 @@ class Topic:
         """Return an operation that publishes a message as part of a txn or of ``job.ack(then=...)``.
 
         Nothing is published until that txn commits; its revision is the message's offset. The messages of one txn are
-        delivered in the order in which they were prepared. Retention applies as for :meth:`publish`; with
-        ``keep_seconds``, a txn takes up to 30 operations per topic, so use :meth:`prepare_publish_many` for more.
+        delivered in the order in which they were prepared. Retention applies as for :meth:`publish`. With
+        ``keep_seconds``, one txn can include at most 30 of these operations per topic. To publish more messages in one
+        txn, use :meth:`prepare_publish_many`.
 
         Args:
             value: The payload. See :meth:`publish`, also for the other arguments.
-            id: The operation does nothing if a message with this id and ``key`` is stored, or if an operation with them
-                was applied in the last ten minutes.
+            id: The operation does nothing if a message with this id and ``key`` is stored, or if an operation with the
+                same id and ``key`` was applied in the last ten minutes.
         """
         return await self.prepare_publish_many([value], key=key, id=id, headers=headers, timeout=timeout)
 
@@ -355,9 +356,10 @@ class Topic:
                 f"{size} bytes to topic {self.name!r}: the limit is {MESSAGE_BYTES_MAX} per publish; store "
                 "large data elsewhere and publish a reference"
             )
-        # If the id is generated, empty headers make `encode_metadata` store the ordering key as metadata, which keeps
-        # the id short and free of user data. If the caller chose the id and passed no headers, the message keeps the
-        # key format of earlier releases, so that publishers running those releases recognise a duplicate.
+        # `encode_metadata` stores nothing if `headers` is None, so empty headers are passed to make it store the
+        # ordering key. Storing the ordering key there keeps the id short and free of user data. If the caller chose the
+        # id, `headers` stays None: the message must keep the key format of earlier releases, so that publishers running
+        # those releases recognise a duplicate.
         if id is None and key is not None and headers is None:
             headers = {}
         metadata = encode_metadata(headers, key=key, in_id=id is None and key is None and not is_prepared)
@@ -377,9 +379,10 @@ class Topic:
         return puts + [Put(name, value, lease=lease_id or None) for name, value in batch.messages.items()]
 
     def subscribe(self, *, after: int | None = None, replay: bool = False, last: int | None = None) -> Subscriber:
-        """Return a subscriber. Iterate over its ``messages()``, or over the subscriber to also get ``Resync`` gaps.
+        """Return a subscriber, whose ``messages()`` yields the topic's messages.
 
-        By default it receives the messages published after it is entered or first read.
+        Iterating over the subscriber itself also yields a ``Resync`` wherever messages were missed. By default, the
+        subscriber receives the messages published after its context is entered or it is first read.
 
         Args:
             after: Resume after this offset, a saved ``subscriber.offset``. A message's own offset would skip the rest
@@ -416,7 +419,7 @@ class Topic:
         Args:
             group: The group's name, without slashes.
             shards: The number of shards, which limits the number of active members. Must be the same for all members.
-                To change it, stop them and delete the key that the ``SizeConflictError`` names.
+                To change the number, stop all members and delete the key that the ``SizeConflictError`` names.
             replay: Start a new group at the oldest retained message instead of the next published one.
             max_tries: The number of attempts before a message is dead-lettered. None retries it forever, while the
                 later messages of its key wait.
@@ -464,8 +467,8 @@ class Topic:
         """
         client = self._client
         keys = self._keys
-        # Each group's partition keys are deleted under the group's full name, because the prefix "orders@" would also
-        # match the groups of the topic "orders@eu".
+        # List the groups, so that their partition keys can be deleted group by group. Deleting by one common prefix is
+        # unsafe: for the topic "orders", the prefix "orders@" would also match the groups of the topic "orders@eu".
         groups = sorted({item.key.split("/")[2] async for item in client.scan(keys.groups, timeout=timeout)})
         steps = [groups[at : at + DELETED_GROUPS] for at in range(0, len(groups) or 1, DELETED_GROUPS)]
         buckets = await client.range(keys.buckets, prefix=True, timeout=timeout)

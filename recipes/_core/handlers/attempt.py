@@ -287,7 +287,8 @@ class Attempt(Generic[T]):
             follower._begin_trace(has_span=False)
         self._runner.post(self._thread_ended, is_urgent=follower is None)
         if follower is not None:
-            # The context is copied, because only one thread at a time can enter it, and the event loop may need to.
+            # Only one thread at a time can enter a context. This thread uses a copy, so that the event loop can still
+            # enter the original.
             follower._context.copy().run(follower._call_on_thread)
 
     def _thread_ended(self) -> None:
@@ -350,7 +351,8 @@ class Attempt(Generic[T]):
         """
         if self._has_ended:
             if reason is StopReason.DRAIN and self._task is not None:
-                # The cancellation is deferred so that the task can start. Otherwise it would never store the outcome.
+                # Defer the cancellation, because a task that is cancelled before it starts would never store the
+                # outcome.
                 self._runner.loop.call_soon(self._task.cancel)
             return
         self._signal.set(reason)
@@ -522,7 +524,7 @@ class Attempt(Generic[T]):
         """Let a subclass react when a handler ends after :meth:`abandon`. This may be called more than once."""
 
     def _ack_later(self) -> bool:
-        """Queue the acknowledgement of a success for a later, shared request. Return False if that is not possible."""
+        """Queue the item's acknowledgement to be sent later in a batch. Return False if that is not possible."""
         return False
 
     async def _settle(self, failure: BaseException | None) -> None:

@@ -45,9 +45,10 @@ EXTRA_WRITES_MAX = 90
 """Maximum dead-letter writes and deletions per commit, within the limit of 128 operations per txn."""
 
 SKIPS_MAX = 20
-"""The maximum number of an operator's requests to skip a message that one commit deletes after carrying them out.
+"""The maximum number of completed skip requests that one commit deletes.
 
-The maximum keeps the commit within the limit of 128 operations per txn.
+An operator stores a skip request to make the group skip a message. The maximum keeps the commit within the limit of 128
+operations per txn.
 """
 
 POSTPONED_SECONDS = 1.0
@@ -215,8 +216,8 @@ class Committer:
                 extra={**self._fields, "message_id": message.id, "attempt": dead.tries},
             )
         self._backlog.forget_skips(self._skips)
-        # Dead letters are postponed while the store is full. This commit's letters fitted, so the next commit tries to
-        # write twice that number of postponed letters.
+        # Dead letters are postponed while the store is full. The store had room for this commit's letters, so for each
+        # of them, the next commit tries to write two postponed letters.
         self._backlog.resume(2 * len(self._pending))
         self._letters.clear()
         self._pending.clear()
@@ -274,8 +275,8 @@ class Committer:
         self._resume_at = asyncio.get_running_loop().time() + POSTPONED_SECONDS
         for dead in self._pending:
             self._backlog.postpone(dead)
-            # If the message is a retried dead letter, its key must stay until the new letter is written. Messages are
-            # compared by identity, because the original in the topic is equal to its retried copy.
+            # If the message is a retried dead letter, keep its stored copy until the new dead letter is written. The
+            # comparison uses `is`, because `==` cannot tell that copy from the original message in the topic.
             self._ended = [message for message in self._ended if message is not dead.message]
         self._letters.clear()
         self._pending.clear()

@@ -133,7 +133,8 @@ class Election(BlockingProxy):
     def lead(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
         """Return a context manager that campaigns, runs its body while leader, and resigns.
 
-        On loss :class:`~recipes.errors.SessionLostError` is raised at the end of the body, unless ``on_lost="event"``.
+        If the leadership is lost, the body is cancelled and :class:`~recipes.errors.SessionLostError` is raised, unless
+        the election has ``on_lost="event"``.
         """
         return cast(
             "LeadContext",
@@ -147,8 +148,9 @@ class Election(BlockingProxy):
         process campaigns again. A handler that raises is logged, and the process resigns and campaigns again after a
         backoff. If the handler returns, the process stays leader. Requests are retried during outages.
 
-        ``leadership.resign()`` ends the term in the same way, except that a handler that calls it gets three seconds to
-        return. A handler that keeps running after its term is reported as a problem.
+        ``leadership.resign()`` has the same effect as losing the leadership. However, a handler that calls ``resign()``
+        itself gets three seconds to return before it is cancelled. A handler that keeps running after its term is
+        reported as a problem.
 
         Args:
             handler: The leader's work. A blocking one cannot be cancelled and must return once ``revoked`` is set.

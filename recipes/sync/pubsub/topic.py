@@ -136,13 +136,14 @@ class Topic(BlockingProxy):
         """Return an operation that publishes a message as part of a txn or of ``job.ack(then=...)``.
 
         Nothing is published until that txn commits; its revision is the message's offset. The messages of one txn are
-        delivered in the order in which they were prepared. Retention applies as for :meth:`publish`; with
-        ``keep_seconds``, a txn takes up to 30 operations per topic, so use :meth:`prepare_publish_many` for more.
+        delivered in the order in which they were prepared. Retention applies as for :meth:`publish`. With
+        ``keep_seconds``, one txn can include at most 30 of these operations per topic. To publish more messages in one
+        txn, use :meth:`prepare_publish_many`.
 
         Args:
             value: The payload. See :meth:`publish`, also for the other arguments.
-            id: The operation does nothing if a message with this id and ``key`` is stored, or if an operation with them
-                was applied in the last ten minutes.
+            id: The operation does nothing if a message with this id and ``key`` is stored, or if an operation with the
+                same id and ``key`` was applied in the last ten minutes.
         """
         return run(self._inner.prepare_publish(value, key=key, id=id, headers=headers, timeout=timeout))
 
@@ -159,9 +160,10 @@ class Topic(BlockingProxy):
         return run(self._inner.prepare_publish_many(values, key=key, id=id, headers=headers, timeout=timeout))
 
     def subscribe(self, *, after: int | None = None, replay: bool = False, last: int | None = None) -> Subscriber:
-        """Return a subscriber. Iterate over its ``messages()``, or over the subscriber to also get ``Resync`` gaps.
+        """Return a subscriber, whose ``messages()`` yields the topic's messages.
 
-        By default it receives the messages published after it is entered or first read.
+        Iterating over the subscriber itself also yields a ``Resync`` wherever messages were missed. By default, the
+        subscriber receives the messages published after its context is entered or it is first read.
 
         Args:
             after: Resume after this offset, a saved ``subscriber.offset``. A message's own offset would skip the rest
@@ -192,7 +194,7 @@ class Topic(BlockingProxy):
         Args:
             group: The group's name, without slashes.
             shards: The number of shards, which limits the number of active members. Must be the same for all members.
-                To change it, stop them and delete the key that the ``SizeConflictError`` names.
+                To change the number, stop all members and delete the key that the ``SizeConflictError`` names.
             replay: Start a new group at the oldest retained message instead of the next published one.
             max_tries: The number of attempts before a message is dead-lettered. None retries it forever, while the
                 later messages of its key wait.
