@@ -236,8 +236,8 @@ class Server:
     async def _watch_certificates(self, credentials: Credentials) -> ExpiryWatch:
         """Check the certificates' expiry dates now, and then periodically."""
         expiries = ExpiryWatch(_tls_credentials(self.config, credentials))
-        # The first check must not wait for the rest of the startup. With an expired certificate, the member cannot
-        # reach its peers, and the log has to say why.
+        # Check now, because the rest of the startup may never finish. A member with an expired certificate cannot reach
+        # its peers, and the log has to say why.
         await expiries.poll()
         self._watching = start_background_task(expiries.run(), "monitors certificate expiry")
         return expiries
@@ -273,8 +273,8 @@ class Server:
         assembly.engine.background_tasks.release_of = network.release_of
         peer_urls = assembly.peer_urls
         if peer_urls != config.initial_advertise_peer_urls:
-            # The member's entry in --initial-cluster could not be confirmed through DNS, but the stored member list has
-            # the same URLs, so the member advertises those.
+            # DNS could not confirm that this member's URLs in --initial-cluster resolve to this machine. The
+            # stored member list agrees with --initial-cluster, so the member advertises the URLs from that flag.
             self.config = replace(self.config, initial_advertise_peer_urls=peer_urls)
             config = replace(config, initial_advertise_peer_urls=peer_urls)
         return config, network, assembly
@@ -443,7 +443,8 @@ class Server:
             self._set_closed()
 
     async def _stop_member(self) -> None:
-        # Detach every part before the first await, so that a concurrent stop finds nothing to stop again.
+        # Clear the attributes that hold the member's components before the first await, so that a concurrent call does
+        # not stop the same components again.
         manager = self._cluster_manager
         self._cluster_manager = None
         tasks = [
@@ -549,8 +550,9 @@ class Server:
     def _start_manager_if_needed(self, *, is_asked: bool = False) -> None:
         """Start the cluster manager on a member that was started without ``--join``, if the manager is now needed.
 
-        The manager is needed once the cluster has a join token. It is also needed when a connection for it arrives
-        (``is_asked``), provided that the data directory contains ``CLUSTER_FOLDER``.
+        The manager is needed once the cluster has a join token. It is also needed when another node opens a join
+        connection (``is_asked``), provided that the data directory contains ``CLUSTER_FOLDER``, which exists only if
+        join tokens are used.
         """
         if self._cluster_manager:
             return

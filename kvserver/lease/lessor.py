@@ -174,10 +174,10 @@ class Lessor:
         return [lease_id for some in self.lease_slices() for lease_id in some]
 
     def lease_slices(self) -> Iterator[list[int]]:
-        """Yield the IDs of all leases in batches, earliest expiry first. Each sorting step first yields an empty batch.
+        """Yield the IDs of all leases in batches, earliest expiry first.
 
-        Each step is short regardless of the lease count. Leases may be granted and revoked between steps, but the
-        result lists those that existed at the first step.
+        The first steps only sort the leases, and yield empty batches. Each step is short regardless of the lease count.
+        Leases may be granted and revoked between steps, but the result lists those that existed at the first step.
         """
         leases = list(self._leases.values())
         runs = []
@@ -300,7 +300,8 @@ class Lessor:
         if lease.expiry is None:
             raise errors.NotLeaderError
         if lease.expiry <= self._checked_at:
-            # The revocation is already in flight and would undo a successful renewal.
+            # The lease was already overdue at the last expiry check, so it is about to be revoked. A renewal must not
+            # report success, because it would not stop the revocation.
             raise errors.LeaseNotFoundError
         lease.expiry = now + lease.ttl
         lease.is_inherited = False

@@ -219,8 +219,8 @@ class Store(Versions):
 
         If the reader cannot count the keys in advance, the whole range is read in order to count them.
         """
-        # Once a txn has written, its reads see those writes at a revision that the store has not reached yet. Such a
-        # read must not use the caches.
+        # A txn that has written reads its own writes at a revision that is not committed yet. Such a read must not use
+        # the `_create_order` and `_mod_order` caches, which describe committed revisions only.
         is_committed = reader.revision <= self.revision
         count = yield from reader.count()
         yield

@@ -96,7 +96,8 @@ class Raft:
         self._witnessed: dict[int, Acknowledged] = {}
         """The terms, votes and entries that this member has seen each peer acknowledge, to detect rolled-back disks.
 
-        This is deliberately not persisted, so that a cluster whose disks are all restored together can start.
+        This record is deliberately not persisted. If all members' disks are restored together, no member then reports
+        another as rolled back, and the cluster can start.
         """
         self._committed_elsewhere = (0, 0)
         """Term and index of an entry that another member reported as committed."""
@@ -115,7 +116,8 @@ class Raft:
         self._transfer_ticks = 0
         """The ticks left before this member abandons a postponed campaign that a leadership transfer requested.
 
-        This is 0 for any other campaign.
+        A campaign is postponed while a committed membership change is waiting to be applied. The value is 0 for a
+        campaign that no transfer requested.
         """
         self._bytes_allowed = 0
         """Leader only: the value of ``log.bytes_total`` above which proposals are rejected."""
@@ -186,7 +188,7 @@ class Raft:
     # -- rolled-back disks ----------------------------------------------------------------------------------------
 
     def acknowledged_by(self, member: int) -> Acknowledged:
-        """Return the durable state of another member, as observed by this member since it started."""
+        """Return the term, vote and entries that this member, since its own start, has seen ``member`` acknowledge."""
         log = self.log
         known = self._witnessed.get(member, Acknowledged())._replace(committed=(log.term(log.commit), log.commit))
         progress = self._progress.get(member)
@@ -205,8 +207,8 @@ class Raft:
             RolledBackError: This member has lost an entry, a term or a vote.
         """
         self._committed_elsewhere = max(self._committed_elsewhere, known.committed)
-        # A quorum may have relied on this member's copy of the entry. Without that copy, this member could help to
-        # elect a leader that lacks a committed entry.
+        # The entry at `known.log_index` may have been committed because this member acknowledged it. If this member has
+        # lost the entry, it could help to elect a leader that lacks a committed entry.
         if self.log.last < known.log_index:
             raise RolledBackError(
                 f"this member acknowledged entry {known.log_index} to member {witness:x}, but its log ends at "
@@ -275,7 +277,8 @@ class Raft:
             NotLeaderError, ProposalDroppedError: As for :meth:`propose`.
         """
         self._check_accepting()
-        # Configurations that are two changes apart can have disjoint majorities, which could each elect a leader.
+        # Only one change may be pending at a time. Configurations that are two changes apart can have disjoint
+        # majorities, which could each elect a leader.
         if self._pending_conf_index > self.log.applied:
             raise ConfChangePendingError(f"the membership change at {self._pending_conf_index} is not applied yet")
         apply_change(self.conf_state, change)
@@ -563,11 +566,12 @@ class Raft:
         """Start an election, preceded by a pre-vote unless this is a leadership transfer."""
         self._campaign_wanted = False
         if self._has_unapplied_conf_change():
-            # In the new configuration, this member may not be a voter, or the majority may be different.
+            # The campaign must wait, because the unapplied change may take away this member's right to vote or alter
+            # which members form a majority.
             self._logger.info("%x cannot campaign until its pending membership change is applied", self.id)
             self._campaign_wanted = transfer
-            # The leader aborts a transfer after an election timeout. Campaigning after that would depose the leader
-            # needlessly, so the postponed campaign expires sooner.
+            # The leader aborts a transfer after an election timeout, and a later campaign would depose the leader
+            # needlessly. This member therefore abandons the postponed campaign after half an election timeout.
             self._transfer_ticks = self.config.election_ticks // 2 if transfer else 0
             return
         if self.config.pre_vote and not transfer:
@@ -718,8 +722,9 @@ class Raft:
         log = self.log
         is_commit_update = message.force and not message.entries
         if is_commit_update and log.matches(message.index, message.log_term):
-            # The leader only announces a new commit index, and the matching term shows that the logs agree up to
-            # `message.index`. No response is needed, because the appends of those entries are acknowledged separately.
+            # This append has no entries and only announces a new commit index. The matching term shows that the logs
+            # agree up to `message.index`. No response is needed, because this member acknowledges the entries up to
+            # that index in its responses to the appends that carried them.
             log.commit_to(min(message.commit, message.index))
             return
         # If the append starts before this member's commit index, the entries to compare it with may be compacted.
@@ -736,7 +741,8 @@ class Raft:
             log.commit_to(min(message.commit, last_new))
             self._promise(MessageType.APPEND_RESPONSE, message.from_id, index=last_new)
             return
-        # Send the highest index at which the logs can match, skipping a whole term at a time (end of paper 5.3).
+        # Reject the append, with a hint: the highest index at which the two logs can still match. The hint lets the
+        # leader skip a whole term of conflicting entries at a time (end of paper 5.3).
         hint, hint_term = log.conflict_by_term(min(message.index, log.last), message.log_term)
         self._promise(
             MessageType.APPEND_RESPONSE,
@@ -750,8 +756,9 @@ class Raft:
     def _on_heartbeat(self, message: Message) -> None:
         leader, log, commit = message.from_id, self.log, message.commit
         # A heartbeat commits only entries that this member has acknowledged, so a missing entry means that the disk was
-        # rolled back. The term is compared too, because a restored log may be long enough but hold entries that were
-        # later overwritten, which must not be committed. Leaders of release 0.3.0 send 0 as that term.
+        # rolled back. The term of the entry at `commit` is checked too: a restored log may be long enough, but hold old
+        # entries that a leader has since replaced, and those must not be committed. Leaders of release 0.3.0 send a
+        # `log_term` of 0, which skips the term check.
         if commit > log.last or (commit > log.offset and message.log_term not in (0, log.term(commit))):
             raise RolledBackError(f"this member's log lacks entry {commit}, which it acknowledged to member {leader:x}")
         may_overtake = message.force
@@ -776,8 +783,8 @@ class Raft:
             self._logger.warning("%x ignored an empty snapshot message from %x", self.id, message.from_id)
             return
         self._maybe_restore(snapshot)
-        # After a restore, the commit index is the snapshot's index, and the response waits until the snapshot is
-        # durable.
+        # If the snapshot was restored, the commit index is now the snapshot's index, so this response acknowledges the
+        # snapshot. `_promise` holds the response back until the snapshot is durable.
         self._promise(MessageType.APPEND_RESPONSE, message.from_id, index=self.log.commit)
 
     def _maybe_restore(self, snapshot: Snapshot) -> bool:
@@ -947,7 +954,7 @@ class Raft:
         if not ok:
             progress.pending_snapshot = 0
         progress.become_probe()
-        # On success, wait for the member's response. On failure, wait one heartbeat before retrying.
+        # Pause appends to the member: until it responds if the transfer succeeded, or for one heartbeat if it failed.
         progress.probe_sent = True
 
     # -- leading: heartbeats and reads ----------------------------------------------------------------------------
@@ -962,7 +969,8 @@ class Raft:
             # Beyond its match index, the member may have conflicting entries, which it must not commit.
             known = min(progress.match, log.commit)
             if known < log.offset:
-                # The entry has been compacted, so its term is unknown, and the member could not check its own copy.
+                # The entry at `known` has been compacted, so the leader no longer knows its term. The member needs that
+                # term to verify its own copy before committing it, so the heartbeat commits nothing.
                 known = 0
             self._messages.append(
                 Message(
@@ -1072,7 +1080,8 @@ class Raft:
 
     def _maybe_finish_read_round(self) -> None:
         reads = self._reads
-        # Until a quorum has responded, a newer leader may exist, whose writes these reads would miss.
+        # Wait until a quorum has acknowledged this leader. Until then, a newer leader may exist, and the pending reads
+        # would miss its writes.
         if not reads.pending or self._tally(reads.acks) is not VoteResult.WON:
             return
         for from_id, context in reads.finish():
@@ -1185,7 +1194,7 @@ class Raft:
     def _resign(self) -> None:
         """Step down because this member was removed (thesis 4.2.2) or demoted to a learner.
 
-        The peers are sent the change's commit index, and a caught-up voter is asked to campaign immediately.
+        First tell the peers that the membership change is committed, and ask a caught-up voter to campaign immediately.
         """
         self._flush_appends()
         for voter in self.conf_state.voters:

@@ -147,7 +147,7 @@ class Wal:
         self._prepare_after = 0
         """The write offset after which to retry preallocating the next segment, or 0 if no attempt has failed.
 
-        Each attempt is slow on a nearly full disk, so it is not repeated with every write.
+        Preallocation is slow on a nearly full disk, so a failed attempt is not repeated with every write.
         """
         self._begun: File | None = None
         """The file with a batch that :meth:`begin` wrote and :meth:`finish` has not synced yet."""
@@ -390,7 +390,8 @@ class Wal:
                         reader.torn,
                         reader.torn_end - reader.end,
                     )
-                    # Truncation is a single metadata change, which a second power loss cannot tear.
+                    # Remove the torn write by truncating the file. Truncation is a single metadata change, so another
+                    # power loss cannot leave it half done.
                     self._truncate_tail(file, reader.end)
                     file.fdatasync()
                 self._remove_next()
@@ -550,7 +551,8 @@ class Wal:
                 payload = compressed
                 flags |= FLAG_ZSTD
         offset = self._offset
-        # Start a new segment if the frame does not fit. A frame larger than a whole segment extends its file.
+        # Start a new segment if the frame does not fit. If the current segment holds only its header, the frame is
+        # written there anyway, and the file grows.
         if offset + frame_bytes(len(payload)) > self._segment_size and offset > self._headers[-1].end:
             return self._write_in_new_segment(record_type, flags, payload, raw_bytes)
         sequence = self._sequence
@@ -637,7 +639,7 @@ class Wal:
         return removed
 
     def _write_in_new_segment(self, record_type: int, flags: int, payload: bytes, raw_bytes: int) -> Position:
-        """Start a segment with its header and this frame, both durable before the file is renamed."""
+        """Write a frame to a new segment. The header and the frame are durable before the file gets its final name."""
         sequence = self._sequence + 1
         header_frame, header_chain = encode_segment_header(sequence, self._chain, self.metadata)
         offset = len(header_frame)
@@ -673,7 +675,8 @@ class Wal:
             self._remove_next()
         free_bytes = self._fs.volume(self.directory).free_bytes
         available = free_bytes - self.bytes_to_keep_free(free_bytes)
-        # The segment takes at most a third of the available space, because its entries also enlarge the next snapshot.
+        # The segment takes at most a third of the available space. The rest leaves room for the next snapshot, which
+        # grows with the entries that are written to this segment.
         size = min(self._segment_bytes_for(free_bytes), max(available // 3, limits.WAL_SEGMENT_BYTES_MIN))
         size = max(size, needed_bytes)
         try:
@@ -796,5 +799,5 @@ def _zeros(count: int) -> bytes:
 assert HEADER_BYTES + SEGMENT_HEAD.size + FRAME_ALIGN < 512
 
 
-# Releases up to 0.10.0 used this name for the class.
+# `Record` is the name that `ReplayedRecord` had in releases up to 0.10.0.
 Record = ReplayedRecord
