@@ -133,8 +133,7 @@ class Election(BlockingProxy):
     def lead(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
         """Return a context manager that campaigns, runs its body while leader, and resigns.
 
-        If the leadership is lost, the body is cancelled and :class:`~recipes.errors.SessionLostError` is raised, unless
-        the election has ``on_lost="event"``.
+        On loss :class:`~recipes.errors.SessionLostError` is raised at the end of the body, unless ``on_lost="event"``.
         """
         return cast(
             "LeadContext",
