@@ -1,8 +1,8 @@
 """Turns the comments that label a code block into a caption, tabs and highlighted lines.
 
 The captions are ``# Terminal 1``, ``# shop.py``, ``# shop.py (blocking)`` and ``# shop.py (asyncio)``, as the block's
-first line. The two forms of a file become tabs. ``<!-- highlight: svc.lock | held.token -->`` above a block highlights
-each line that contains one of those texts. Unlike directives, these comments are readable on a git host too.
+first line. The two forms of a file become tabs. ``<!-- highlight: svc.lock | held.fencing_token -->`` above a block
+highlights each line that contains one of those texts. Unlike directives, these comments are readable on a git host too.
 """
 
 from __future__ import annotations

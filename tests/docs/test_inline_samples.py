@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
+import recipes
 from recipes.sync import Service
 from recipes.testing import EmbeddedNode
 from tests.docs.pages import ROOT
@@ -71,6 +72,17 @@ def test_loop_on_health_ends_even_if_the_whole_shutdown_happens_between_two_chec
 
 
 @pytest.mark.processes
+@pytest.mark.asyncio
+async def test_rate_limiter_declared_as_a_resource_works_until_the_service_stops() -> None:
+    svc = recipes.Service("mailer")
+    names = {"svc": svc, "RateLimiter": recipes.RateLimiter}
+    exec(sample("reference/primitives.md", "limiter = svc.resource("), names)
+    async with svc:
+        await names["limiter"].acquire(timeout=SECONDS_MAX)
+    with pytest.raises(RuntimeError, match=r"RateLimiter.* is closed"):
+        await names["limiter"].acquire(timeout=SECONDS_MAX)
+
+
 def test_socketio_event_stays_within_its_channel_and_with_ignore_queue_within_its_process() -> None:
     page = "how-to/channels-and-socketio.md"
     shop = sample(page, "Manager(channel=")
