@@ -43,6 +43,12 @@ class LenientSchemaGenerator(GenerateJsonSchema):
         """The models and dataclasses that it has visited."""
         return set()
 
+    @property
+    def needs_round_trip(self) -> bool:
+        """Whether a dump without ``round_trip`` would read a deprecated computed field, which raises a warning."""
+        fields = (field for kind in self.classes for field in getattr(kind, "model_computed_fields", {}).values())
+        return any(field.deprecated for field in fields)
+
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
         self.met_parser |= _is_parser(schema)
         if schema["type"] in ("model", "dataclass"):
@@ -67,8 +73,7 @@ class LenientSchemaGenerator(GenerateJsonSchema):
         return super().default_schema(schema)
 
     def encode_default(self, dft: Any) -> Any:
-        # Pydantic would read the computed fields of a default, and a deprecated one raises a warning.
-        if parts_of(dft) and any(map(_has_deprecated_computed_field, self.classes)):
+        if parts_of(dft) and self.needs_round_trip:
             try:
                 return to_jsonable_python(dft, by_alias=self.by_alias, round_trip=True)
             except ValueError as error:  # Pydantic then leaves the default out of the schema.
@@ -149,10 +154,6 @@ class SharedSchemaGenerator(LenientSchemaGenerator):
         if digests := entry_digests(default, self._declared):
             return {**rules, PRESETS_MARK: [description, {"entries": digests}]}
         return {**rules, PRESETS_MARK: [description]} if description else rules
-
-
-def _has_deprecated_computed_field(kind: type) -> bool:
-    return any(field.deprecated for field in getattr(kind, "model_computed_fields", {}).values())
 
 
 def _is_parser(schema: Any) -> bool:

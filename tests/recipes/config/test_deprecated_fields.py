@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import secrets
 import warnings
-from typing import Any
+from string import Template
+from typing import Annotated, Any
 
 import pytest
-from pydantic import BaseModel, Field, computed_field, field_validator
+from pydantic import AfterValidator, BaseModel, Field, Json, computed_field, field_validator
 
 from recipes import Client, Flag, HotConfig
 
@@ -82,3 +83,14 @@ async def test_deprecated_computed_field_is_not_read_at_the_start(kv: Client, do
         async with asyncio.timeout(SECONDS), HotConfig(kv, "c.yaml", model=Pools, base="common") as settings:
             assert settings.current.spare == [Pool(size=2)]
     assert [str(one.message) for one in caught] == []
+
+
+class Letters(BaseModel):
+    greetings: Json[list[Annotated[str, AfterValidator(Template)]]]
+    labels: dict[Any, Any] = {}
+
+
+async def test_model_without_deprecated_fields_need_not_support_a_round_trip(kv: Client) -> None:
+    await kv.put("c.yaml", """{greetings: '["Dear $name"]', labels: {404: missing}}""")
+    async with asyncio.timeout(SECONDS), HotConfig(kv, "c.yaml", model=Letters) as settings:
+        assert isinstance(settings.current.greetings[0], Template)
