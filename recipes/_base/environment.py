@@ -75,12 +75,12 @@ def split_endpoints(text: str, *, rejects_any_login: bool = False) -> list[str]:
         endpoints += [part] if part.startswith(_UNIX_SCHEMES) else part.split()
     # This is checked first, because a password with a comma or a space would appear in another error in pieces.
     if any("@" in endpoint and not endpoint.startswith(_UNIX_SCHEMES) for endpoint in endpoints):
+        endpoints = _without_passwords(endpoints)
         if rejects_any_login or not any(map(_is_address, endpoints)):
             raise ValueError(
                 f"endpoint {_hide_passwords(text)!r} is invalid: {ENDPOINT_HINT}; to log in, set "
                 "KVCTL_USER=name:password, or pass user= and password= to Client()"
             )
-        endpoints = [endpoint if _is_address(endpoint) else _hide_passwords(endpoint) for endpoint in endpoints]
     for endpoint in endpoints:
         if endpoint.startswith(_UNIX_SCHEMES):
             continue
@@ -101,6 +101,19 @@ def _is_address(endpoint: str) -> bool:
 
     authority = endpoint.split("://", 1)[-1].partition("/")[0]
     return endpoint.startswith(_UNIX_SCHEMES) or bool(re.fullmatch(r"[^@]*:\d+|[^@:]+|\[[^@]+\]", authority))
+
+
+def _without_passwords(pieces: list[str]) -> list[str]:
+    """Hide the passwords in a split endpoint list, and rejoin a login that was split at a comma or a space."""
+    endpoints, remaining = [], list(pieces)
+    while remaining:
+        endpoint = remaining.pop(0)
+        if not _is_address(endpoint):
+            while "@" not in endpoint and any("@" in piece for piece in remaining):
+                endpoint += remaining.pop(0)
+            endpoint = _hide_passwords(endpoint)
+        endpoints.append(endpoint)
+    return endpoints
 
 
 def _hide_passwords(text: str) -> str:

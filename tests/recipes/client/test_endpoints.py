@@ -75,3 +75,10 @@ def test_list_of_kvctl_is_rejected_if_every_endpoint_has_a_login(text: str) -> N
     with pytest.raises(ValueError, match="KVCTL_USER") as raised:
         split_endpoints(text)
     assert "xyz" not in str(raised.value)
+
+
+@pytest.mark.parametrize("password", ["xyz,xyz", "xyz xyz xyz"])
+def test_list_of_kvctl_hides_a_password_that_contains_a_separator(password: str) -> None:
+    assert split_endpoints(f"b:2,http://ada:{password}@a:1,c:3") == ["b:2", "http://ada:<secret>@a:1", "c:3"]
+    with pytest.raises(ValueError, match=r"ada:<secret>@a:1.*KVCTL_USER"):
+        split_endpoints(f"http://ada:{password}@a:1")
