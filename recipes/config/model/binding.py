@@ -231,7 +231,7 @@ class Binding(Generic[Model]):
         """Return what a configuration has made of each value that the own document sets."""
         if own is None:
             return {}
-        dump = self._adapter.dump_python(model, by_alias=False, round_trip=self.traits.needs_round_trip, warnings=False)
+        dump = self._adapter.dump_python(model, by_alias=False, warnings=False)
         values = dict(walk(declared_only(dump, self.own_schema)))
         named = (path for path, _ in walk(declared_only(own.plain, self.own_schema)))
         return {path: values[path] for path in named if path in values and not isinstance(values[path], dict)}
@@ -319,8 +319,7 @@ class Binding(Generic[Model]):
         """Yield a warning for each untyped dictionary that got a YAML number key as text."""
         keys = {path[:-1]: path for path, _ in walk(plain) if path and is_number_key(path[-1])}
         untyped = [path for path in keys.values() if not rules_at(self.own_schema, path)]
-        to_python = partial(self._adapter.dump_python, by_alias=True, warnings=False)
-        dump = to_python(model, round_trip=self.traits.needs_round_trip) if untyped else None
+        dump = self._adapter.dump_python(model, by_alias=True, warnings=False) if untyped else None
         for path in untyped:
             with suppress(KeyError):  # the model converted the key, or ignores the field
                 field_at(dump, path)

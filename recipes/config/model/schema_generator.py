@@ -8,9 +8,8 @@ from functools import cached_property, partial
 from typing import Any, cast
 
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
-from pydantic_core import CoreSchema, PydanticSerializationError, core_schema, to_jsonable_python
+from pydantic_core import CoreSchema, core_schema
 
-from recipes.config.documents.model_tree import parts_of
 from recipes.config.json_schema.field_type import ACCEPTED_MARK, ALIASES_MARK, ANY_CASE_MARK, PARSED_MARK
 from recipes.config.json_schema.schema import PRESETS_MARK
 from recipes.config.json_schema.string_formats import FORMAT_MARK, SCHEMES_MARK
@@ -43,12 +42,6 @@ class LenientSchemaGenerator(GenerateJsonSchema):
         """The models and dataclasses that it has visited."""
         return set()
 
-    @property
-    def needs_round_trip(self) -> bool:
-        """Whether a dump without ``round_trip`` would read a deprecated computed field, which raises a warning."""
-        fields = (field for kind in self.classes for field in getattr(kind, "model_computed_fields", {}).values())
-        return any(field.deprecated for field in fields)
-
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
         self.met_parser |= _is_parser(schema)
         if schema["type"] in ("model", "dataclass"):
@@ -71,14 +64,6 @@ class LenientSchemaGenerator(GenerateJsonSchema):
     def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
         self.met_factory |= schema.get("default_factory") not in (None, list, dict, set)
         return super().default_schema(schema)
-
-    def encode_default(self, dft: Any) -> Any:
-        if parts_of(dft) and self.needs_round_trip:
-            try:
-                return to_jsonable_python(dft, by_alias=self.by_alias, round_trip=True)
-            except ValueError as error:  # Pydantic then leaves the default out of the schema.
-                raise PydanticSerializationError(str(error)) from error
-        return super().encode_default(dft)
 
     def model_schema(self, schema: core_schema.ModelSchema) -> JsonSchemaValue:
         rules = super().model_schema(schema)
