@@ -23,9 +23,10 @@ def run(root: Path, steps: list[Step], tables: Sequence[Table]) -> None:
         lines = [f"  {thing}, for {', '.join(names)}" for thing, names in lacking.items()]
         advice = "Provide them, or select other steps with ONLY=. On Debian, run: .ci/install-programs --release"
         sys.exit("\n".join(["Nothing has run, because these are missing:", *lines, advice]))
-    results = Results(root)
 
     def report(step: Step, attempt: Attempt) -> None:
+        # The file is read again, because a pull or another run may have added results in the meantime.
+        results = Results(root)
         results.add(step, attempt)
         for table in tables:
             write_table(root, table, results)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.campaigns.trust.step import EVERYTHING, Lane, Step
+from tests.campaigns.trust.step import EVERYTHING, PRODUCT, Lane, Step
 
 _DATABASES = ("postgres", "mariadbd", "mariadb")
 _NETWORK = ("root", "unshare", "nsenter", "ip", "nft", "vde_switch", "wirefilter", "haproxy")
@@ -10,6 +10,8 @@ _BROWSER = ("chromium", "chromedriver")
 _OTHER_CLIENTS = ("go", "curl", "h2load", "wrk", "node", "npm", "php", "dig")
 _DAEMONS = ("systemctl", "systemd-resolved", "nginx", "pgbouncer", "dnsmasq", "prometheus", "promtool")
 _LONG_SUITES = ("history", "strace", *_DATABASES, *_NETWORK, *_BROWSER, *_OTHER_CLIENTS, *_DAEMONS)
+
+_WITH_SAMPLES = (*PRODUCT, "examples", "README.md")
 
 _OLD_PACKAGES = (
     "earlier releases need protobuf 6",
@@ -24,9 +26,21 @@ _MAIN_SUITE = Step("test", "Python 3.11 on Debian 12, x86-64: the main suite", "
 _QUICK_CHECKS = [
     Step("lint", "Style, types and import contracts", "make lint", inputs=EVERYTHING, prints_result=False),
     Step("docs", "The manual builds, and its search works", "make test-search", needs=_BROWSER, inputs=EVERYTHING),
-    Step("wheel", "A wheel installs and runs", "python -m tests.platforms.installation wheel", needs=("commit",)),
-    Step("git-url", "A git URL installs and runs", "python -m tests.platforms.installation git", needs=("commit",)),
-    Step("demo", "The tour runs", "make demo", prints_result=False),
+    Step(
+        "wheel",
+        "A wheel installs and runs",
+        "python -m tests.platforms.installation wheel",
+        needs=("commit",),
+        inputs=_WITH_SAMPLES,
+    ),
+    Step(
+        "git-url",
+        "A git URL installs and runs",
+        "python -m tests.platforms.installation git",
+        needs=("commit",),
+        inputs=_WITH_SAMPLES,
+    ),
+    Step("demo", "The tour runs", "make demo", inputs=_WITH_SAMPLES, prints_result=False),
     Step(
         "call-counts",
         "Common operations cost at most 5 % more calls than in the last release",

@@ -20,7 +20,20 @@ from tests.campaigns.trust.verdict import judge
 
 LOGS = "build/trust"
 
-_SELECTING_VARIABLES = ("MAKE", "MFLAGS", "ONLY", "PYTEST_", "TESTS_", "RECIPES_THROUGH_GRPC_PROXY")
+_SELECTING_VARIABLES = (
+    "MAKE",
+    "MFLAGS",
+    "ONLY",
+    "PYTEST_",
+    "TESTS_",
+    "RECIPES_THROUGH_GRPC_PROXY",
+    "DIFFERENTIAL_OURS",
+    "REWRITE_SCRIPTS",
+    "RAFT_SEEDS",
+    "SIM_SEEDS",
+    "QUEUE_WORKERS_",
+    "PYTHONOPTIMIZE",
+)
 """Variables with these prefixes could make a step test less. For example, make exports the ``ONLY`` of its command."""
 
 
