@@ -954,7 +954,8 @@ class Raft:
         if not ok:
             progress.pending_snapshot = 0
         progress.become_probe()
-        # Pause appends to the member: until it responds if the transfer succeeded, or for one heartbeat if it failed.
+        # Pause appends until the member acknowledges the snapshot or responds to a heartbeat. A failed transfer is
+        # therefore not retried immediately.
         progress.probe_sent = True
 
     # -- leading: heartbeats and reads ----------------------------------------------------------------------------

@@ -6,7 +6,7 @@ Keys, below the client's namespace:
 ``topics/<topic>/<id>``       one per message; the first 8 hexadecimal digits of the id select the shard
 ``topics/<topic>/<id>/..``    the same with headers or an ordering key: :mod:`recipes._core.metadata`
 ``topics.floor/<topic>``      the highest offset that was trimmed
-``topics.buckets/<topic>/``   the leases that expire messages by age; ``policy/live`` holds the retention limits
+``topics.buckets/<topic>/``   records of the leases that expire messages; retention limits in ``policy/live``
 ``topics.receipts/<topic>/``  expiring proofs that a ``prepare_publish`` committed: :mod:`recipes._core.handoff`
 ``topics.groups/<topic>/``    consumer group offsets: :mod:`recipes.pubsub.consumer_group.group_subscriber`
 ``topics.dead/<topic>/``      dead letters of consumer groups: :mod:`recipes.pubsub.consumer_group.dead_letters`
@@ -271,8 +271,8 @@ class Topic:
         is_absent.key = namespace + to_bytes(caller_id_key or next(iter(batch.messages)))
         is_absent.target = _CREATE
         is_absent.create_revision = 0
-        # Metadata is a suffix of the key, so a message with the caller's id but other headers has a different key. That
-        # message is a duplicate too.
+        # If the caller chose the id, any stored message with that id is a duplicate, whatever its headers. Headers are
+        # stored as a suffix of the message's key, so the txn also requires that no key with such a suffix exists.
         if caller_id_key:
             below = is_absent.key + b"/"
             request.compare.add(key=below, range_end=prefix_end(below), target=_CREATE, create_revision=0)
@@ -358,8 +358,8 @@ class Topic:
             )
         # `encode_metadata` stores nothing if `headers` is None, so empty headers are passed to make it store the
         # ordering key. Storing the ordering key there keeps the id short and free of user data. If the caller chose the
-        # id, `headers` stays None: the message must keep the key format of earlier releases, so that publishers running
-        # those releases recognise a duplicate.
+        # id and passed no headers, `headers` stays None: the message must keep the key format of earlier releases, so
+        # that publishers running those releases recognise a duplicate.
         if id is None and key is not None and headers is None:
             headers = {}
         metadata = encode_metadata(headers, key=key, in_id=id is None and key is None and not is_prepared)

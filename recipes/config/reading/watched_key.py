@@ -190,7 +190,7 @@ class WatchedKey:
             logger.info("configuration %s: %s", self._key, error)
 
     def forget(self) -> None:
-        """Drop the parent's task in a forked child. The mirrors restart on their own."""
+        """In a forked child, drop the parent process's :meth:`catch_up` task. The mirrors restart on their own."""
         keep(self._catching_up)
         self._catching_up = None
 
