@@ -212,8 +212,8 @@ class Server:
 
     async def _check_directories(self) -> None:
         """Reject a data or backup directory that this server cannot use."""
-        # This check must precede opening the data directory. The directory may hold a backup that is to be restored
-        # once a cluster has formed, and opening the directory would create an empty member there.
+        # A standalone server must reject a cluster member's data directory before opening it. Opening it could create
+        # the state of an empty member, although the directory may hold a backup that is still waiting to be restored.
         if self._is_standalone and (self.config.data_path / CLUSTER_FOLDER).exists():
             raise _cluster_member_error(self.config)
         if self.config.backup_dir:
@@ -273,8 +273,9 @@ class Server:
         assembly.engine.background_tasks.release_of = network.release_of
         peer_urls = assembly.peer_urls
         if peer_urls != config.initial_advertise_peer_urls:
-            # DNS could not confirm that this member's URLs in --initial-cluster resolve to this machine. The
-            # stored member list agrees with --initial-cluster, so the member advertises the URLs from that flag.
+            # The URLs differ if DNS could not confirm that this member's URLs in --initial-cluster resolve to this
+            # machine. The member advertises the URLs from --initial-cluster anyway, because they match the stored
+            # member list.
             self.config = replace(self.config, initial_advertise_peer_urls=peer_urls)
             config = replace(config, initial_advertise_peer_urls=peer_urls)
         return config, network, assembly

@@ -440,7 +440,8 @@ class Wal:
             try:
                 file.preallocate(wanted)
             except OSError as error:
-                # A full disk is no error here. The segment stays short, and the next segment starts earlier.
+                # If the disk is full, the segment keeps its current size. That is harmless, because the log just moves
+                # on to a new segment sooner.
                 if error.errno not in _NO_SPACE:
                     raise
 

@@ -356,10 +356,10 @@ class Topic:
                 f"{size} bytes to topic {self.name!r}: the limit is {MESSAGE_BYTES_MAX} per publish; store "
                 "large data elsewhere and publish a reference"
             )
-        # `encode_metadata` stores nothing if `headers` is None, so empty headers are passed to make it store the
-        # ordering key. Storing the ordering key there keeps the id short and free of user data. If the caller chose the
-        # id and passed no headers, `headers` stays None: the message must keep the key format of earlier releases, so
-        # that publishers running those releases recognise a duplicate.
+        # The ordering key is stored in the metadata, which keeps the id short and free of user data. `encode_metadata`
+        # stores nothing if `headers` is None, so None is replaced with empty headers. The exception is a message whose
+        # id the caller chose: it must be stored under the same key as in earlier releases, so that publishers running
+        # those releases recognise a duplicate.
         if id is None and key is not None and headers is None:
             headers = {}
         metadata = encode_metadata(headers, key=key, in_id=id is None and key is None and not is_prepared)

@@ -47,8 +47,8 @@ class _DocumentMirror(Mirror):
         failure, self._failure = self._failure, None
         is_replaced = isinstance(failure, StoreReplacedError) or revision < self.revision
         # The document may have changed and changed back while the watch was down, so `on_change` is called even if the
-        # listing shows no difference. It is also called for the first listing after a start during an outage, because
-        # the configuration's version history has only now become readable.
+        # listing shows no difference. If the mirror started during an outage, its first listing also calls `on_change`,
+        # because the configuration's version history could not be read until now.
         was_down = failure is not None or not self.revision
         super().apply_listing(state, revision, first=first or was_down)
         if is_replaced:

@@ -216,8 +216,8 @@ class Committer:
                 extra={**self._fields, "message_id": message.id, "attempt": dead.tries},
             )
         self._backlog.forget_skips(self._skips)
-        # Dead letters are postponed while the store is full. The store had room for this commit's letters, so for each
-        # of them, the next commit tries to write two postponed letters.
+        # Dead letters are postponed while the store is full. If this commit wrote dead letters, the store has room
+        # again, so queue two postponed letters for every letter that was written.
         self._backlog.resume(2 * len(self._pending))
         self._letters.clear()
         self._pending.clear()
@@ -275,8 +275,9 @@ class Committer:
         self._resume_at = asyncio.get_running_loop().time() + POSTPONED_SECONDS
         for dead in self._pending:
             self._backlog.postpone(dead)
-            # If the message is a retried dead letter, keep its stored copy until the new dead letter is written. The
-            # comparison uses `is`, because `==` cannot tell that copy from the original message in the topic.
+            # Retrying a dead letter stores a copy of the message, and `_ended` lists the copies to delete. If the retry
+            # has failed, the copy must stay until the new dead letter is written. The comparison uses `is`, because
+            # `==` cannot tell the copy from the original message in the topic.
             self._ended = [message for message in self._ended if message is not dead.message]
         self._letters.clear()
         self._pending.clear()
