@@ -25,7 +25,7 @@ def test_every_load_completes_its_operations(tmp_path: Path) -> None:
             assert asyncio.run(measure(load, server.url, server.url, seconds=0)) > 0
 
 
-def test_results_show_each_route_and_the_readme_quotes_the_follower_with_its_version() -> None:
+def test_results_show_each_route_and_the_manual_quotes_the_follower_with_its_version() -> None:
     places = pages.updated({}, pages.Runs([run_of(EVERYTHING), run_of(CLUSTER, 3)]))
     by_route = {
         route.name: {"kvserver": [0.0001, seconds, 9], "etcd": [0.002]}
@@ -33,9 +33,10 @@ def test_results_show_each_route_and_the_readme_quotes_the_follower_with_its_ver
     }
     run = {"environment": FACTS | {"kvserver": "2.0"}, "rounds": 3, "cluster": {"lock and release": by_route}}
     places = pages.updated(places, pages.Runs([run]))
-    assert places["headlines"].splitlines()[2:] == [
-        "| puts from 100 connections | 3 | 3/s | etcd | 1.50 | 1.0 |",
-        "| lock and release | 3 | 4.00 ms | etcd | 0.50 | 2.0 |",
+    assert places["three-members"].splitlines()[2:] == [
+        "| puts from 100 connections | 3/s | etcd | 2/s | 1.50 | 1.0 |",
+        "| reads from 100 connections | 3/s | etcd | 2/s | 1.50 | 1.0 |",
+        "| lock and release | 4.00 ms | etcd | 2.00 ms | 0.50 | 2.0 |",
     ]
     row = "| lock and release | **2.00** (1.00, 2.00) | **1.00** (2.00, 2.00) | **0.50** (4.00, 2.00) |"
     assert row in places["cluster"]

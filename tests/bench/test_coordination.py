@@ -44,9 +44,10 @@ def test_tables_show_each_peers_best_median_and_keep_the_other_headlines(
         assert pages.main([str(run)]) == 0
         return {place[2]: place[3].splitlines()[2:] for place in pages.PLACE.finditer(page.read_text())}
 
-    [other] = write(peers=tasks)["headlines"]
+    others = write(peers=tasks)["headlines"]
+    assert others[0].startswith("| empty tasks on two workers |")
     written = write(coordination=recipes)
-    assert written["headlines"] == ["| messages from one publisher | 1 | 500/s | NATS JetStream | 0.50 | 1.0 |", other]
+    assert written["headlines"] == ["| messages from one publisher | 1 | 500/s | NATS JetStream | 0.50 |", *others]
     assert written["coordination"] == [
         "| pub/sub: one publisher | NATS JetStream, pull | 500 | 1,000 | 0.50 |",
         "| hot reload: change | NATS JetStream, pull | 2.00 ms | 1.00 ms | 0.50 |",

@@ -54,7 +54,11 @@ def test_peer_tables_show_medians_ratios_and_cpu_use(tmp_path: Path, monkeypatch
     empty = "| empty tasks, two workers |"
     assert rows["peers"] == [f"{empty} Dramatiq, tuned | 3,000 | 2,000 | 1.50 |"]
     assert tables(json.loads(run.read_text()))["peers"].endswith("| 1.50 | 1.20 + 0.60 | 0.30 + 0.10 |")
-    assert rows["headlines"] == ["| empty tasks on two workers | 1 | 3,000/s | Dramatiq, tuned | 1.50 | 1.0 |"]
+    assert rows["headlines"] == [
+        "| empty tasks on two workers | 1 | 3,000/s | Dramatiq, tuned | 1.50 |",
+        "",
+        "These figures are from version 1.0.",
+    ]
     assert rows["last-release"] == [f"{empty} 400 | 800 | 0.50 | 2.00 |"]
 
 
