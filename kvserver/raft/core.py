@@ -296,7 +296,8 @@ class Raft:
         log = self.log
         self._bytes_allowed = max(self._bytes_allowed, log.bytes_until(log.commit) + self.config.uncommitted_bytes_max)
         self._update_accepting()
-        # The limit bounds the backlog, so an oversized proposal is accepted if nothing else is uncommitted.
+        # A proposal that exceeds the limit by itself is accepted if no other entry is uncommitted. Otherwise such a
+        # proposal could never succeed.
         if log.bytes_total + sum(map(len, datas)) > self._bytes_ceiling and log.last > log.commit:
             uncommitted = log.bytes_total - self._bytes_allowed + self.config.uncommitted_bytes_max
             raise UncommittedLimitError(f"too much uncommitted data: {uncommitted} bytes are not yet committed")

@@ -224,8 +224,8 @@ class Topic:
                 # attempt gets a new lease.
                 await self._retention.drop_bucket(lease_id)
                 continue
-            # Cache the offset for the next call of `recent_revision`. An offset at or below `since` is too old to
-            # cache, because it belongs to an earlier publish with the same id.
+            # An offset is a store revision, so cache it for the next call of `recent_revision`. An offset at or below
+            # `since` is too old to cache, because it belongs to an earlier publish with the same message id.
             if offset > since:
                 note_revision(self._client, offset)
             await self._retention.published(len(batch.messages), batch.size)
@@ -357,9 +357,9 @@ class Topic:
                 "large data elsewhere and publish a reference"
             )
         # The ordering key is stored in the metadata, which keeps the id short and free of user data. `encode_metadata`
-        # stores nothing if `headers` is None, so None is replaced with empty headers. The exception is a message whose
-        # id the caller chose: it must be stored under the same key as in earlier releases, so that publishers running
-        # those releases recognise a duplicate.
+        # stores nothing if `headers` is None, so None is replaced with empty headers. If the caller chose the id and
+        # passed no headers, `headers` stays None: the message must be stored under the same key as in earlier releases,
+        # so that publishers running those releases recognise a duplicate.
         if id is None and key is not None and headers is None:
             headers = {}
         metadata = encode_metadata(headers, key=key, in_id=id is None and key is None and not is_prepared)

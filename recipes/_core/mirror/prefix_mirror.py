@@ -405,8 +405,8 @@ class Mirror(WatchSink):
         self._recheck_soon()
 
     def on_silence_ended(self) -> None:
-        # The server is responding again after a pause. The watch never moved to another server, so the pause is no
-        # reason to verify the mirror.
+        # The same server is responding again on the same stream, so the watch has missed no events. Unlike
+        # `on_resumed`, this method therefore requests no new comparison of the mirror with the store.
         self._mark_current()
         # A full comparison with the store may have become due while the server was not responding.
         self._start_recheck()
