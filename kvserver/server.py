@@ -236,8 +236,8 @@ class Server:
     async def _watch_certificates(self, credentials: Credentials) -> ExpiryWatch:
         """Check the certificates' expiry dates now, and then periodically."""
         expiries = ExpiryWatch(_tls_credentials(self.config, credentials))
-        # Check now, because the rest of the startup may never finish. A member with an expired certificate cannot reach
-        # its peers, and the log has to say why.
+        # Check once before continuing, so that an expired certificate is logged. Such a certificate keeps the member
+        # from reaching its peers, so the startup could hang without an explanation.
         await expiries.poll()
         self._watching = start_background_task(expiries.run(), "monitors certificate expiry")
         return expiries
@@ -273,9 +273,8 @@ class Server:
         assembly.engine.background_tasks.release_of = network.release_of
         peer_urls = assembly.peer_urls
         if peer_urls != config.initial_advertise_peer_urls:
-            # The URLs differ if DNS could not confirm that this member's URLs in --initial-cluster resolve to this
-            # machine. The member advertises the URLs from --initial-cluster anyway, because they match the stored
-            # member list.
+            # Advertise this member's URLs from --initial-cluster, so that they match the stored member list. They
+            # differ from the configured peer URLs when DNS could not confirm that they resolve to this machine.
             self.config = replace(self.config, initial_advertise_peer_urls=peer_urls)
             config = replace(config, initial_advertise_peer_urls=peer_urls)
         return config, network, assembly
@@ -486,7 +485,8 @@ class Server:
                 task.cancel()
             if manager is not None:
                 await manager.stop()
-            # Clients are drained first, so that they move to another member instead of getting errors.
+            # Drain the client connections while the engine still runs, so that clients move to another member instead
+            # of getting errors.
             if web is not None:
                 await web.drain(limits.SHUTDOWN_GRACE_SECONDS)
             if runner is not None:
@@ -557,7 +557,7 @@ class Server:
         """
         if self._cluster_manager:
             return
-        # These parts exist only while the member is running.
+        # Do nothing unless the member is running.
         if not (self._assembly and self._network and self._web and self._runner):
             return
         engine = self._assembly.engine
@@ -588,10 +588,12 @@ class Server:
 
     def _failed(self, web: WebServer, error: StartupError) -> None:
         if not isinstance(error, MemberRemovedError):
-            # The in-memory state may not be durable, so no client may read it, even during shutdown.
+            # Drop the client connections immediately. During a graceful shutdown, clients could read changes that are
+            # in memory but never reached the disk.
             web.abort()
         if self._given.join and isinstance(error, MemberRemovedError | MemberFencedError):
-            # A member that is still starting handles this error in `_start`, and a stopping member must not rejoin.
+            # Rejoin the cluster only if the member was serving clients. During startup, `_start` does the rejoining
+            # itself, and during shutdown the member must not start again.
             if self._is_serving:
                 self._is_serving = False
                 self._rejoining = asyncio.create_task(self._rejoin())
@@ -601,7 +603,8 @@ class Server:
     def _set_failed(self, error: Exception) -> None:
         if self._closed is not None and not self._closed.done():
             self._closed.set_exception(error)
-            # There may be no caller of `wait_closed`. Retrieving the exception keeps asyncio from logging it.
+            # Mark the exception as retrieved. Otherwise asyncio logs "exception was never retrieved" if nobody calls
+            # `wait_closed`.
             self._closed.exception()
 
     def _set_closed(self) -> None:

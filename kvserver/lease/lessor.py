@@ -331,8 +331,8 @@ class Lessor:
                 # The lease was renewed after this item was queued.
                 self._queue(lease, lease.expiry)
             else:
-                # The heap may hold a second item for this lease with the same time. Resetting `queued` makes that item
-                # outdated, so the lease is not reported twice.
+                # Reset `queued`, so that the `lease.queued != time` check above skips any duplicate heap item for this
+                # lease. Otherwise the lease could be reported twice.
                 lease.queued = inf
                 overdue.append(lease)
         for lease in overdue:

@@ -219,8 +219,8 @@ class Store(Versions):
 
         If the reader cannot count the keys in advance, the whole range is read in order to count them.
         """
-        # A txn that has written reads its own writes at a revision that is not committed yet. Such a read must not use
-        # the `_create_order` and `_mod_order` caches, which describe committed revisions only.
+        # `is_committed` is false when an open transaction reads its own writes. The code below then bypasses the
+        # `_create_order` and `_mod_order` caches, which are valid only for committed revisions.
         is_committed = reader.revision <= self.revision
         count = yield from reader.count()
         yield
@@ -618,7 +618,7 @@ class Store(Versions):
         self._compaction.abandon()
         self.__dict__.update(other.__dict__)
         self.before_compaction = kept
-        # Readers pin revisions to protect them from compaction. Pin IDs must not be reused, or a reader of the old
-        # state could release a pin that belongs to a reader of the new state.
+        # Keep this store's counter for pin IDs (a pin protects a reader's revision from compaction). The counter of
+        # `other` could repeat an ID, and an old reader would then release a new reader's pin.
         self._next_pin = next_pin
         self._compaction.rebind(self)

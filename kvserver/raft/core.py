@@ -296,8 +296,8 @@ class Raft:
         log = self.log
         self._bytes_allowed = max(self._bytes_allowed, log.bytes_until(log.commit) + self.config.uncommitted_bytes_max)
         self._update_accepting()
-        # A proposal that exceeds the limit by itself is accepted if no other entry is uncommitted. Otherwise such a
-        # proposal could never succeed.
+        # Reject proposals that would exceed the limit on uncommitted bytes, unless the whole log is committed. Without
+        # that exception, a proposal that is larger than the limit could never succeed.
         if log.bytes_total + sum(map(len, datas)) > self._bytes_ceiling and log.last > log.commit:
             uncommitted = log.bytes_total - self._bytes_allowed + self.config.uncommitted_bytes_max
             raise UncommittedLimitError(f"too much uncommitted data: {uncommitted} bytes are not yet committed")
@@ -378,10 +378,9 @@ class Raft:
         """Respond to a message from an earlier term if ignoring it would leave the sender stuck."""
         kind = message.type
         if kind is MessageType.APPEND or kind is MessageType.HEARTBEAT:
-            # The response tells the sender about the higher term, which matters in two cases. The sender may be a
-            # deposed leader that has to step down. Or this member incremented its term while partitioned, and the
-            # others ignore its vote requests because they have a leader. This member then cannot rejoin until that
-            # leader steps down and a new election is held.
+            # Tell the sender about the higher term, so that it steps down as leader. This is needed even if no newer
+            # leader exists: a member that raised its term during a partition can rejoin only through a new election,
+            # and the others ignore its vote requests while they have a leader.
             self._promise(MessageType.APPEND_RESPONSE, message.from_id)
         elif kind is MessageType.PRE_VOTE:
             self._reject_vote(MessageType.PRE_VOTE_RESPONSE, message.from_id)
@@ -427,8 +426,8 @@ class Raft:
             self.term = term
             self.vote = 0
             self._campaign_wanted = False
-            # Drop unsent votes, vote requests and append responses from earlier terms. They are useless, and an
-            # acknowledgement must never be sent if its entries are overwritten before they become durable.
+            # Drop the messages of earlier terms that are still waiting for a disk write. A new leader may overwrite the
+            # unwritten entries, and an old response would then acknowledge entries that were never stored.
             self._after_persist = [message for message in self._after_persist if message.term >= term]
         self.leader_id = 0
         self.is_unheard = False
@@ -482,7 +481,8 @@ class Raft:
         self.leader_id = self.id
         own = self._progress[self.id]
         own.become_replicate()
-        # The uncommitted entries may include a membership change, so allow no new change until they are applied.
+        # Block new membership changes until the whole existing log is applied. It may contain a change from an earlier
+        # leader, and only one change may be pending at a time.
         self._pending_conf_index = self.log.last
         self._append_own([Entry(0, 0, EntryType.NORMAL, b"")])
         self._term_start = self.log.last
@@ -544,8 +544,8 @@ class Raft:
 
     def _is_promotable(self) -> bool:
         own = self._progress.get(self.id)
-        # A member must not campaign while it is still writing or loading a snapshot, because a leader has to serve its
-        # state and send it to other members.
+        # Only a voter may campaign, and not while it is installing a snapshot (`applied < offset`). As the leader, it
+        # would have to serve state that it has not loaded yet.
         return own is not None and not own.is_learner and self.log.applied >= self.log.offset
 
     def _is_only_voter(self) -> bool:
@@ -571,8 +571,8 @@ class Raft:
             # which members form a majority.
             self._logger.info("%x cannot campaign until its pending membership change is applied", self.id)
             self._campaign_wanted = transfer
-            # The leader aborts a transfer after an election timeout, and a later campaign would depose the leader
-            # needlessly. This member therefore abandons the postponed campaign after half an election timeout.
+            # For a leadership transfer, give up the postponed campaign after half an election timeout. The leader
+            # cancels the transfer after a full timeout, and a campaign after that would depose it needlessly.
             self._transfer_ticks = self.config.election_ticks // 2 if transfer else 0
             return
         if self.config.pre_vote and not transfer:
@@ -635,8 +635,8 @@ class Raft:
         can_vote = (
             self.vote == candidate or (not self.vote and not self.leader_id) or (pre_vote and message.term > self.term)
         )
-        # This member's disk may have been rolled back unnoticed, so comparing the two logs is not enough. The candidate
-        # must also have the entries that peers have reported as committed.
+        # Require the candidate's log to reach the latest entry that peers have reported as committed. Comparing it with
+        # this member's log is not enough: a disk restored from an old copy may lack that entry too.
         has_committed = (message.log_term, message.index) >= self._committed_elsewhere
         # A candidate whose log is behind this member's may lack committed entries, and would overwrite them as the
         # leader (paper 5.4.1). A learner votes too, because it may have been promoted without knowing it yet.
@@ -662,15 +662,16 @@ class Raft:
     def _on_vote_response(self, message: Message) -> None:
         if message.type is MessageType.VOTE_RESPONSE and not message.reject:
             self._witness(message.from_id, Acknowledged(message.term, has_voted=True))
-        # A member can grant pre-votes to several candidates, so counting a pre-vote as a vote could elect two leaders.
+        # Count only responses that belong to the current phase, pre-vote or vote. A member can grant pre-votes to
+        # several candidates, so counting them as votes could elect two leaders.
         expected = MessageType.PRE_VOTE_RESPONSE if self.role is Role.PRE_CANDIDATE else MessageType.VOTE_RESPONSE
         if self.role not in (Role.PRE_CANDIDATE, Role.CANDIDATE) or message.type is not expected:
             return
         if expected is MessageType.PRE_VOTE_RESPONSE and not message.reject and message.term != self.term + 1:
             # This pre-vote was granted for an earlier campaign, and says nothing about the current one.
             return
-        # A rejection names the voter's last committed entry. This member may commit up to that index only if its own
-        # entry there has the same term. Otherwise it would commit entries that conflict with the voter's.
+        # Advance the commit index to the voter's, which a rejection reports. Do so only if both logs have the same term
+        # at that index, or this member would commit entries that conflict with the voter's.
         if message.reject and message.log_term and self.log.matches(message.index, message.log_term):
             self.log.commit_to(message.index)
         self._record_vote(message.from_id, granted=not message.reject)
@@ -723,9 +724,8 @@ class Raft:
         log = self.log
         is_commit_update = message.force and not message.entries
         if is_commit_update and log.matches(message.index, message.log_term):
-            # This append has no entries and only announces a new commit index. The matching term shows that the logs
-            # agree up to `message.index`. No response is needed, because this member acknowledges the entries up to
-            # that index in its responses to the appends that carried them.
+            # This append only announces a new commit index. Commit no further than `message.index`, up to which the
+            # logs are known to agree. Send no response, because there are no new entries to acknowledge.
             log.commit_to(min(message.commit, message.index))
             return
         # If the append starts before this member's commit index, the entries to compare it with may be compacted.
@@ -756,15 +756,16 @@ class Raft:
 
     def _on_heartbeat(self, message: Message) -> None:
         leader, log, commit = message.from_id, self.log, message.commit
-        # A heartbeat commits only entries that this member has acknowledged, so a missing entry means that the disk was
-        # rolled back. The term of the entry at `commit` is checked too: a restored log may be long enough, but hold old
-        # entries that a leader has since replaced, and those must not be committed. Leaders of release 0.3.0 send a
-        # `log_term` of 0, which skips the term check.
+        # Fail if the entry at `commit` is missing or has the wrong term. The leader names only entries that this member
+        # has acknowledged, so either case means that the disk was reset to an older state. Without the term check, this
+        # member could commit old entries that a leader has since replaced. That check is skipped for a `log_term` of 0,
+        # which leaders of release 0.3.0 send.
         if commit > log.last or (commit > log.offset and message.log_term not in (0, log.term(commit))):
             raise RolledBackError(f"this member's log lacks entry {commit}, which it acknowledged to member {leader:x}")
         may_overtake = message.force
-        # Heartbeats that confirm reads may be delivered ahead of earlier appends, and so can arrive while replication
-        # is stuck. They must not reset the election timer, or a leader that cannot replicate would never be replaced.
+        # Reset the election timer (in `_follow`) only for heartbeats that are delivered in order with appends. Those
+        # sent to confirm reads can bypass stuck appends, and would keep a leader that cannot replicate from being
+        # replaced.
         if not may_overtake:
             self._follow(leader)
         self._witness(leader, Acknowledged(message.term, True, message.index))
@@ -793,9 +794,8 @@ class Raft:
         # Restoring an outdated snapshot would move the commit index and the state backwards.
         if snapshot.index <= log.commit:
             return False
-        # If the log has the snapshot's last entry, it has all earlier ones too, so committing them is enough. A restore
-        # would discard later entries that this member may have acknowledged. The terms must match, or this member would
-        # commit its own conflicting entries in place of the snapshot's.
+        # If the log already has the snapshot's last entry (same index and term), just commit up to that entry.
+        # Restoring the snapshot would discard later entries that this member may have acknowledged.
         if log.matches(snapshot.index, snapshot.term):
             log.commit_to(snapshot.index)
             return False
@@ -878,8 +878,9 @@ class Raft:
         log = self.log
         if message.reject:
             hint = min(message.reject_hint, log.last)
-            # The follower's entries up to index `hint` have terms of at most `message.log_term`. The leader's entries
-            # with higher terms cannot match them, and are skipped. A `log_term` of 0 means that the term is unknown.
+            # Move the retry position back past the leader's entries whose term is above `message.log_term` (0 if
+            # unknown). The follower has no such terms up to `hint`, so trying those entries would only cause more
+            # rejections.
             if message.log_term:
                 hint, _ = log.conflict_by_term(hint, message.log_term)
             if progress.maybe_decrease(message.index, hint):
@@ -944,7 +945,8 @@ class Raft:
         """Report that recent messages to ``member`` were probably lost."""
         progress = self._progress.get(member)
         if self.role is Role.LEADER and progress is not None and progress.state is ProgressState.REPLICATE:
-            # Pipelined appends may have been lost, so probe for the match index.
+            # Stop streaming appends, and find out where the member's log ends. The member would reject every append
+            # that follows a lost one.
             progress.become_probe()
 
     def report_snapshot(self, member: int, *, ok: bool) -> None:
@@ -968,7 +970,8 @@ class Raft:
         unheard = self._unheard_members()
         for member in self._peers:
             progress = self._progress[member]
-            # Beyond its match index, the member may have conflicting entries, which it must not commit.
+            # Announce a commit index no higher than the last entry that the member is known to share with the leader.
+            # Otherwise the member could commit later entries that conflict with the leader's.
             known = min(progress.match, log.commit)
             if known < log.offset:
                 # The entry at `known` has been compacted, so the leader no longer knows its term. The member needs that
@@ -1008,7 +1011,8 @@ class Raft:
         progress.silent_ticks = 0
         progress.heartbeats += 1
         may_have_overtaken = message.force
-        # If the heartbeat could have arrived before earlier appends, its response does not show that they were lost.
+        # Check for lost appends only if the heartbeat was delivered in order with them. If it could bypass them,
+        # unacknowledged appends may simply still be on their way.
         if not may_have_overtaken:
             self._maybe_retransmit(progress)
         if message.context:
@@ -1022,8 +1026,8 @@ class Raft:
             self._appends_due = True
         elif progress.state is ProgressState.REPLICATE and progress.match < self.log.last:
             if progress.is_paused(self.config.inflight_messages_max, self.config.inflight_bytes_max):
-                # The member is alive, but its inflight window stays full if the acknowledgements were lost. Make room
-                # for one more append.
+                # Make room for one more append under the limit on unacknowledged appends. If the acknowledgements were
+                # lost, replication to this member would otherwise stay paused forever.
                 progress.free_first()
             # Appends may have been lost. This flag forces another append, even an empty one, which the member rejects
             # if it is missing entries.
@@ -1178,8 +1182,8 @@ class Raft:
         is_voter = own is not None and not own.is_learner
         if self.role is not Role.LEADER:
             if self.role is not Role.FOLLOWER and not is_voter:
-                # This candidate has learned from a rejected vote request that its own removal or demotion is committed.
-                # It ends its campaign, so that the remaining responses cannot elect a non-voter.
+                # End the campaign, because this candidate has just been removed or demoted to a learner. Otherwise the
+                # votes that are still on their way could elect a non-voter.
                 self._become_follower(self.term, 0)
             return
         if not is_voter:

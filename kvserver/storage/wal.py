@@ -400,8 +400,9 @@ class Wal:
                 self._write_rest(file, last_frame, reader.last_start, 0)
                 self._fs.fsync_dir(self.directory)
                 self._segment_size = file.size()
-                # `record_tail` stores the segment's size, which must be durable first. The previous process may have
-                # died before it synced that size.
+                # Sync the segment before `record_tail` stores its size in a marker file, because the previous process
+                # may have died without syncing it. Otherwise a power loss could leave the segment shorter than its
+                # recorded size.
                 file.fdatasync()
                 record_tail(self._fs, self.directory, Tail(self._sequence, self._segment_size))
             except BaseException:
@@ -478,8 +479,8 @@ class Wal:
             StorageFailedError: An I/O error made the log permanently unusable. The batch may or may not survive.
         """
         if self._begun is not None:
-            # A failed sync must not be retried. The kernel reports a lost page only once, so a second sync would
-            # succeed although the data is gone.
+            # Raise if an earlier write or sync has failed, instead of syncing again. The kernel reports a lost page
+            # only once, so a second sync would succeed although the data is gone.
             self._check()
             try:
                 self._begun.fdatasync()
@@ -492,7 +493,8 @@ class Wal:
             self._check()
             self._find_tail()
         if self._begun is not None:
-            # A frame must never become durable before its predecessor, or a crash could leave a gap in the log.
+            # Sync the previous batch first. Otherwise a crash could keep the new batch but lose the previous one,
+            # leaving a gap in the log.
             self.finish()
         frame_bytes_max = self._options.frame_bytes_max
         size = 0
@@ -521,8 +523,8 @@ class Wal:
         except OSError as error:
             raise self._fail(error) from error
         except BaseException as error:
-            # After an error such as MemoryError or KeyboardInterrupt, it is unknown how much of the batch was written,
-            # so no later batch may follow it.
+            # Mark the log as failed after errors such as MemoryError or KeyboardInterrupt too. The batch may be partly
+            # written, so appending another one could corrupt the log.
             self._fail(OSError(errno.ECANCELED, f"interrupted by {type(error).__name__}"))
             raise
 
@@ -796,7 +798,7 @@ def _zeros(count: int) -> bytes:
     return _zeros_cache
 
 
-# A frame must fit after the header in the smallest segment that a test may use.
+# Check that a 512-byte segment, the smallest that tests may use, has room for a frame after its header.
 assert HEADER_BYTES + SEGMENT_HEAD.size + FRAME_ALIGN < 512
 
 
