@@ -17,6 +17,7 @@ import math
 from collections.abc import Awaitable, Sequence
 from dataclasses import replace
 
+from kvserver.errors import Code
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import to_value
 from recipes._core.first_write import create_key
@@ -282,11 +283,32 @@ class Committer:
         self._letters.clear()
         self._pending.clear()
 
+    async def _skips_to_delete(self) -> list[str]:
+        """Return the completed skip requests, except those whose message still waits as a retried dead letter.
+
+        The shard learns of skip requests and of retried dead letters through separate watches. A request can therefore
+        look completed only because its message has not been read yet, so this asks the store.
+        """
+        self._partition.check()
+        try:
+            revived = await self._dead_letters.find_revived(self._skips)
+        except ClientError as error:
+            if error.code != Code.PERMISSION_DENIED:
+                raise
+            # The client's role cannot read retried dead letters, so this member will never deliver one. The shard
+            # already reports the missing permission as a problem.
+            return self._skips
+        ended = {(message.id, message.offset) for message in self._ended}
+        waiting = {message.id for message in revived if (message.id, message.offset) not in ended}
+        return [message_id for message_id in self._skips if message_id not in waiting]
+
     async def _replace(self, record: bytes) -> KeyValue | None:
         """Write the shard's record. Return the topic's floor key, which says how far retention has deleted messages."""
         keys = self._keys
         retry = Retry(logger, self._key, on=is_outage, extra=self._fields)
         letters = self._dead_letters
+        if self._skips:
+            self._skips = await retry.call(self._skips_to_delete)
         ends = [letters.ending(message) for message in self._ended]
         ends += [Delete(keys.skips(self._group) + message_id) for message_id in self._skips]
 

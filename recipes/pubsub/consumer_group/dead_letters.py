@@ -23,7 +23,7 @@ from recipes._core.leases.expiry import Expiry
 from recipes._core.live_scan import live_scan
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
-from recipes.client.txn import Compare, Delete, ModRevision, Put
+from recipes.client.txn import Compare, Delete, Get, ModRevision, Put
 from recipes.client.types import KeyValue, TxnResult
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group.shard_state.backlog import PendingLetter
@@ -199,6 +199,12 @@ class DeadLetters:
         """Return the revived message stored in a key."""
         name, _, offset = item.key.removeprefix(self._revived).rpartition("/")
         return Message._of(self._keys.name, name, int(offset), item.value)
+
+    async def find_revived(self, ids: Sequence[str]) -> list[Message]:
+        """Return the stored revived messages that have these ids, without their values."""
+        reads = [Get(f"{self._revived}{message_id}/", prefix=True, keys_only=True) for message_id in ids]
+        found = await self._client.txn(then=reads)
+        return [self.revived(item) for index in range(len(reads)) for item in found.range(index)]
 
     def ending(self, message: Message) -> Delete:
         """Return the deletion of a revived message that was acknowledged or dead-lettered again."""

@@ -33,6 +33,7 @@ from tests.recipes.pubsub.shards import (
     denied,
     logged_levels,
     put_messages,
+    put_revived,
     store_full,
 )
 from tests.recipes.unreliable import Deliver, lose_response
@@ -330,6 +331,20 @@ async def test_revived_message_that_fails_again_is_deleted_in_the_txn_of_its_let
     assert await shard.revive([message(1)]) == [message(1)]
     await shard.committer.commit()
     assert await count_keys(kv, REVIVED) == 1
+
+
+@pytest.mark.parametrize(("error", "requests_left"), [(response_lost(), 1), (denied(), 0)], ids=["outage", "denied"])
+async def test_failed_check_for_a_revived_copy_of_a_skipped_message_does_not_fail_the_commit(
+    kv, shard, error, requests_left
+):
+    skipped = message(1)
+    shard.handle([skipped])
+    await put_revived(kv, skipped)
+    await kv.put(SKIPS + skipped.id, str(skipped.offset))
+    shard.backlog.skip({skipped.id: skipped.offset})
+    shard.network.fail("txn", error)
+    await shard.committer.commit()
+    assert await count_keys(kv, SKIPS) == requests_left
 
 
 async def test_letter_of_a_revived_message_is_not_separated_from_its_deletion_by_a_crowded_txn(kv, shard):

@@ -49,6 +49,23 @@ async def test_page_that_was_read_before_a_message_was_settled_does_not_revive_i
     assert await owner.next() == second
 
 
+async def test_skip_that_arrives_before_the_revived_message_is_read_still_applies(kv, owner):
+    await owner.start_and_read()
+    page = owner.network.hold("range")
+    await put_revived(kv, message(1))
+    await page.arrival()
+    await owner.skip(message(1))
+    await owner.idle()
+    assert await count_keys(kv, SKIPS) == 1
+
+    page.proceed.set()
+    await eventually(lambda: not owner.network.in_flight)
+    await owner.idle()
+    assert [letter.message for letter in await owner.letters()] == [message(1)]
+    assert (await count_keys(kv, SKIPS), await count_keys(kv, REVIVED)) == (0, 0)
+    assert owner.take() is None
+
+
 async def test_deletion_of_a_settled_message_causes_no_read(kv, owner):
     first, second = messages(2)
     await put_revived(kv, first)
