@@ -64,12 +64,12 @@ class RecyclingSession:
         keeper = session._keeper
         if keeper is None or keeper.lease_id not in unnamed_leases or session.state is not SessionState.CONNECTED:
             return False
-        # Give this session a lease ID that no server knows, so that code that still uses the session cannot affect the
-        # real lease's next user.
+        # The lease is about to be offered to other sessions. Switch this session to an ID that no server knows, so that
+        # code that still uses this session cannot attach keys to the real lease or revoke it.
         session._lease_id = new_lease_id()
         spares = session.client._core.spare_leases()
-        # `unnamed_leases` holds the leases whose IDs the application has never read. It is checked again, because
-        # another thread may have read this ID since the first check.
+        # Keep the lease for reuse only if the application has never read its ID, which `unnamed_leases` tracks. Check
+        # that again here, because another thread may have read the ID just before it was replaced.
         if keeper.lease_id not in unnamed_leases or not spares.keep(session.ttl, keeper, self._granted_at):
             session._lease_id = keeper.lease_id
             return False

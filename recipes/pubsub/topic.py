@@ -224,8 +224,8 @@ class Topic:
                 # attempt gets a new lease.
                 await self._retention.drop_bucket(lease_id)
                 continue
-            # An offset is a store revision, so cache it for the next call of `recent_revision`. An offset at or below
-            # `since` is too old to cache, because it belongs to an earlier publish with the same message id.
+            # The offset is the store revision of the write, so cache it for `recent_revision`. Skip an offset at or
+            # below `since`: it is the old revision of an earlier publish with the same message id.
             if offset > since:
                 note_revision(self._client, offset)
             await self._retention.published(len(batch.messages), batch.size)
@@ -356,14 +356,15 @@ class Topic:
                 f"{size} bytes to topic {self.name!r}: the limit is {MESSAGE_BYTES_MAX} per publish; store "
                 "large data elsewhere and publish a reference"
             )
-        # The ordering key is stored in the metadata, which keeps the id short and free of user data. `encode_metadata`
-        # stores nothing if `headers` is None, so None is replaced with empty headers. If the caller chose the id and
-        # passed no headers, `headers` stays None: the message must be stored under the same key as in earlier releases,
-        # so that publishers running those releases recognise a duplicate.
+        # Replace None with empty headers, or `encode_metadata` would drop the ordering key. That key goes in the
+        # metadata to keep the id short and free of user data.
+        # Keep None if the caller chose the id. Metadata changes the key under which the message is stored, so
+        # publishers running earlier releases would no longer recognise a duplicate.
         if id is None and key is not None and headers is None:
             headers = {}
         metadata = encode_metadata(headers, key=key, in_id=id is None and key is None and not is_prepared)
-        # Prepared messages in one txn share their offset, so a sequence number has to record their order.
+        # Add a sequence number to a message that the caller will commit in its own txn. All messages of one txn get the
+        # same offset, so their order would otherwise be lost.
         if is_prepared:
             metadata = with_sequence(metadata)
         id = secrets.token_hex(ID_BYTES) + stamp() if id is None else id_text(id)
@@ -491,8 +492,8 @@ class Topic:
                 prefixes = keys.messages, keys.buckets, keys.groups, *keys.dead_letters()
                 deletes += [Delete(keys.floor), *(Delete(prefix, prefix=True) for prefix in prefixes)]
             removed += await remove(step, deletes, [keys.hook_queue(group) for group in step])
-        # A time bucket holds the lease that expires the messages of one period. Revoking the leases of the deleted
-        # buckets makes running publishers create a new bucket.
+        # Revoke the leases that were to expire the deleted messages. Otherwise, running publishers would keep using
+        # these leases, although the keys that track them (`buckets`) are gone.
         for item in keys.live(buckets):
             with suppress(LeaseNotFoundError):
                 await client.revoke_lease(item.lease_id, timeout=timeout)
@@ -511,8 +512,8 @@ class Topic:
             self._keys.messages, prefix=True, min_mod_revision=after + 1, sort_by="mod", limit=limit
         )
         messages = messages_in(self._client, page)
-        # The limit may have cut through the messages of one txn, which the server does not return in publication order.
-        # So all messages with the last offset are read before the limit is applied.
+        # Read all messages that share the page's last offset before applying the limit. The server does not return one
+        # txn's messages in publication order, so the page could contain a later one and miss an earlier one.
         if page.more:
             last = messages[-1].offset
             together = await self._client.range(

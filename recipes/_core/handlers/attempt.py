@@ -223,8 +223,8 @@ class Attempt(Generic[T]):
     def _run_on_loop(self, work: Coroutine[Any, Any, None]) -> None:
         loop = self._runner.loop
         factory = loop.get_task_factory()
-        # An eager task factory would start the task immediately, while `_context` may already be entered. Entering a
-        # context twice raises an error that breaks the whole event loop, so such a factory is bypassed.
+        # Bypass an eager task factory. It would start the task immediately and enter `_context`, which may already be
+        # entered. That raises an error that breaks the whole event loop.
         if factory is not None and _is_eager(factory):
             self._task = asyncio.Task(work, loop=loop, name="recipes-job", context=self._context)
         else:
@@ -295,7 +295,8 @@ class Attempt(Generic[T]):
         if (follower := self._follower) is not None:
             self._follower = None
             follower._watch_thread()
-        # The attempt has no thread any more if it was abandoned, or if an interrupt made this callback run twice.
+        # Ignore the thread's result if the attempt no longer waits for it. Either the attempt gave up on the thread, or
+        # an interrupt such as Ctrl-C made this callback run twice.
         if self._thread is None:
             self._returned_late()
             return
@@ -351,8 +352,8 @@ class Attempt(Generic[T]):
         """
         if self._has_ended:
             if reason is StopReason.DRAIN and self._task is not None:
-                # Defer the cancellation, because a task that is cancelled before it starts would never store the
-                # outcome.
+                # Cancel on the next loop iteration, so that the task can first begin storing the outcome. A task that
+                # is cancelled before it starts never runs.
                 self._runner.loop.call_soon(self._task.cancel)
             return
         self._signal.set(reason)
@@ -434,7 +435,7 @@ class Attempt(Generic[T]):
         """
         if self._signal.reason is StopReason.TIMEOUT:
             failure = self._timeout_error()
-            # The traceback of the cause shows where the function was stuck.
+            # Chain the handler's exception to the timeout error, because its traceback shows where the handler hung.
             failure.__cause__ = error if error is not None and error.__traceback__ else None
             return failure
         if error is not None and not isinstance(error, asyncio.CancelledError | AttemptStoppedError):

@@ -137,8 +137,8 @@ class Mirror(WatchSink):
     def reset(self) -> None:
         """Forget the state of a closed mirror, so that it can be started again."""
         self._subscription: Subscription | None = None
-        # `_watches` is the hub that manages the client's watches, and it closes when the client does. The mirror keeps
-        # its own reference to notice the closing, because a service's client replaces a closed hub with a new one.
+        # Remember the `WatchHub` that runs this mirror's watch: once it is closed, the client has been closed. Asking
+        # the client for its hub would hide that, because a service's client replaces a closed hub with a new one.
         self._watches: WatchHub | None = None
         self._relisting: asyncio.Task[None] | None = None
         self._rechecking: asyncio.Task[None] | None = None
@@ -264,7 +264,8 @@ class Mirror(WatchSink):
                 self._logger.log(log_level, "%s starts %s: the cluster is unreachable (%s)", self._subject, what, cause)
             self._started = True
             self._stale_since = now() - cached.age_seconds
-            # `self.revision` stays 0, because the cluster may come back at a revision older than the cached one.
+            # Load the cached keys, but leave `self.revision` at 0: the cluster may come back at a revision older than
+            # the cache's.
             self.state = dict(cached.state)
             self.relist()
             self._on_change([Change(key, None, kv, 0) for key, kv in cached.state.items()])
@@ -356,7 +357,8 @@ class Mirror(WatchSink):
         changes = [Change(key, old[key], None, revision) for key in old if key not in state]
         for key, new in state.items():
             before = old.get(key)
-            # Whole records are compared, because a replaced store can have different values at the same revision.
+            # Compare whole records, not just revisions. After the store is wiped or restored, a key can have a
+            # different value at the same revision.
             if before != new:
                 changes.append(Change(key, before, new, revision))
         changes += self._interrupted(changes, state, revision)
@@ -501,8 +503,8 @@ class Mirror(WatchSink):
         try:
             return await self._client._core.verifier.verify(self._plan_proof, random.random() * RECHECK_SECONDS_MAX)
         except ClientError as error:
-            # A store that is out of space may reject the verifying txn but still serve range reads. That error is
-            # therefore not raised. Returning False makes the caller read all keys again.
+            # Raise transient errors, except "out of space". A full store may reject this txn but still serve range
+            # reads, so that case returns False, which makes the caller read all keys again.
             if is_transient(error) and error.message != NO_SPACE_TEXT:
                 raise
             if isinstance(error, CompactedError) and self._proof.uses_old_revisions:
@@ -533,7 +535,7 @@ class Mirror(WatchSink):
     def on_interrupted(self) -> None:
         if self._stale_since is None:
             self._stale_since = now() - self._client._core.watches.silent_seconds
-        # A newly forked child has no watch, and no event loop yet on which to start the timer.
+        # Skip the timer if there is no watch. That is the case just after a fork, when there is no event loop yet.
         if self._subscription is not None:
             self._start_stale_timer()
 

@@ -46,9 +46,9 @@ class _DocumentMirror(Mirror):
     def apply_listing(self, state: State, revision: int, *, first: bool = False) -> None:
         failure, self._failure = self._failure, None
         is_replaced = isinstance(failure, StoreReplacedError) or revision < self.revision
-        # The document may have changed and changed back while the watch was down, so `on_change` is called even if the
-        # listing shows no difference. If the mirror started during an outage, its first listing also calls `on_change`,
-        # because the configuration's version history could not be read until now.
+        # After an outage, pass `first=True` to call `on_change` even if no key differs. The document may have changed
+        # and changed back while the watch was down. If the outage began before startup (`revision` is 0), the
+        # configuration's version history has yet to be read.
         was_down = failure is not None or not self.revision
         super().apply_listing(state, revision, first=first or was_down)
         if is_replaced:
@@ -159,8 +159,8 @@ class WatchedKey:
         self.rollout.reset()
         await concurrently(*(self._start(mirror, cached, has_default) for mirror in (self.rollout, self.document)))
         self._is_started = True
-        # The canary rollout is requested before the document, but a server may reorder the two reads. If the canary was
-        # promoted between them, this process would see the old document and no rollout, so it reads the document again.
+        # Read the document again if the server read it at an older revision than the canary rollout. A promotion
+        # between the two reads would otherwise leave this process with the old document and no rollout.
         if self.rollout.revision > self.document.revision:
             catching_up = self.catch_up()
             if self.is_reachable:

@@ -132,7 +132,8 @@ class LockEntry:
 
     async def __aenter__(self) -> object:
         self._loop = asyncio.get_running_loop()
-        # The enclosing block may have ended since this entry was created. The lock must then be acquired again.
+        # `outer_held` is the lock held by an enclosing `with` block. If every block that shared it has ended, the lock
+        # was released, so forget it and acquire the lock again.
         if not self.call.sharers:
             self.outer_held = None
         held = self.outer_held
@@ -223,7 +224,7 @@ class BaseServiceLock:
     def __init__(self, spec: LockSpec) -> None:
         self._spec = spec
         self._entered: list[LockEntry] = []
-        # The first block's lock is created in advance, so that invalid arguments raise an error immediately.
+        # Create the lock for the first `with` block now, so that invalid arguments raise here and not on first use.
         self._unused = [spec.create()]
 
     def __enter__(self) -> Any:
@@ -251,7 +252,7 @@ class BaseServiceLock:
 
     def _new_entry(self) -> LockEntry:
         try:
-            # Threads may share this object, so one atomic pop replaces a separate check for an empty list.
+            # Pop without checking for an empty list first: another thread could take the last lock after such a check.
             lock = self._unused.pop()
         except IndexError:
             lock = self._spec.create()
@@ -320,8 +321,8 @@ class ServiceLock(BaseServiceLock):
         if loop is not None and not self._spec.is_function:
             raise RuntimeError(f"`with {self!r}` would block the event loop: write `async with`")
         entry = super()._entry_for_thread()
-        # A locked plain function must not wait for its lock on the service's event loop. It may block other loops, and
-        # it may reenter a lock that is already held, which needs no wait.
+        # Refuse to wait for the lock on the service's event loop, because that would freeze the service. A synchronous
+        # `@svc.locked` function may still block other loops, or reenter a lock that it already holds.
         is_on_service_loop = loop is not None and loop is self._spec.runtime.connection.service_loop
         if is_on_service_loop and entry.outer_held is None:
             raise RuntimeError(self._spec.hidden_kind_error or WOULD_BLOCK)
