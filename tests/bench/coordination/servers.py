@@ -59,7 +59,7 @@ def missing_nats() -> list[str]:
     """Return the installation command of the NATS server, if that is not installed."""
     if shutil.which("nats-server"):
         return []
-    return ["nats-server is not on PATH: go install github.com/nats-io/nats-server/v2@latest"]
+    return ["nats-server is not on PATH: go install github.com/nats-io/nats-server/v2@v2.15.3"]
 
 
 def nats_version() -> str:
