@@ -379,7 +379,7 @@ class Binding(Generic[Model]):
         ignored: set[Path] = set()
         for batch, may_be_alias in self._batches(unknown, merged):
             # If a validator sorts by a name, removing it everywhere may keep the order, unlike removing it in places.
-            removals = (batch, batch[::2]) if is_exhaustive else (batch,)
+            removals = (batch, batch[::2])
             if len(batch) > 1 and all(self._is_the_same(merged, without_fields(merged, paths)) for paths in removals):
                 ignored.update(batch)
             elif is_exhaustive or may_be_alias or len(batch) <= _WARNING_CHECKS_MAX:

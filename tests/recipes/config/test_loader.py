@@ -75,7 +75,7 @@ def test_repeated_name_takes_a_few_validations(document: Any, unknown: int) -> N
             validated()
 
     assert len(load(document, Counted).unknown_fields) == unknown
-    assert validated.call_count <= 3
+    assert validated.call_count <= 5
 
 
 def test_misspelt_field_is_reported_among_many_other_names() -> None:
@@ -107,15 +107,23 @@ def test_unknown_field_is_reported_although_it_is_a_frequent_alias_in_its_union(
     assert list(load({"members": members}, Cluster).unknown_fields) == ["members.0.region"]
 
 
+class Ranking(BaseModel):
+    tenants: list[Tenant]
+
+    @field_validator("tenants", mode="before")
+    @classmethod
+    def sort(cls, items: list[Any]) -> list[Any]:
+        return sorted(items, key=lambda item: dict(item).get("order", 0))
+
+
+@pytest.mark.parametrize("count", [12, 60])
+def test_undeclared_field_that_decides_an_items_position_is_not_reported_as_unknown(count: int) -> None:
+    stored = [{"rate": 100 + number, "order": number} for number in range(count)]
+    # Only the first two items would stay in place without their field.
+    assert set(load({"tenants": stored}, Ranking).unknown_fields) <= {"tenants.0.order", "tenants.1.order"}
+
+
 def test_update_edits_an_item_whose_undeclared_field_a_validator_sorts_by() -> None:
-    class Ranking(BaseModel):
-        tenants: list[Tenant]
-
-        @field_validator("tenants", mode="before")
-        @classmethod
-        def sort(cls, items: list[Any]) -> list[Any]:
-            return sorted(items, key=lambda item: dict(item).get("order", 0))
-
     stored = [{"rate": 100 + number, "order": number} for number in range(12)]
     writer = Writer({"tenants": stored}, Ranking)
     edited = list(writer.current.tenants)
