@@ -545,7 +545,7 @@ class Raft:
     def _is_promotable(self) -> bool:
         own = self._progress.get(self.id)
         # Only a voter may campaign, and not while it is installing a snapshot (`applied < offset`). As the leader, it
-        # would have to serve state that it has not loaded yet.
+        # would have to serve state that it has not loaded yet, and send that state to other members.
         return own is not None and not own.is_learner and self.log.applied >= self.log.offset
 
     def _is_only_voter(self) -> bool:
@@ -794,8 +794,9 @@ class Raft:
         # Restoring an outdated snapshot would move the commit index and the state backwards.
         if snapshot.index <= log.commit:
             return False
-        # If the log already has the snapshot's last entry (same index and term), just commit up to that entry.
-        # Restoring the snapshot would discard later entries that this member may have acknowledged.
+        # If the log already has the snapshot's last entry, just commit up to that entry. Restoring the snapshot would
+        # discard later entries that this member may have acknowledged. The entry's term must match too, or this member
+        # would commit its own conflicting entries in place of the snapshot's.
         if log.matches(snapshot.index, snapshot.term):
             log.commit_to(snapshot.index)
             return False

@@ -47,7 +47,7 @@ class _DocumentMirror(Mirror):
         failure, self._failure = self._failure, None
         is_replaced = isinstance(failure, StoreReplacedError) or revision < self.revision
         # After an outage, pass `first=True` to call `on_change` even if no key differs. The document may have changed
-        # and changed back while the watch was down. If the outage began before startup (`revision` is 0), the
+        # and changed back while the watch was down. If the outage began before startup (`self.revision` is 0), the
         # configuration's version history has yet to be read.
         was_down = failure is not None or not self.revision
         super().apply_listing(state, revision, first=first or was_down)
