@@ -198,19 +198,22 @@ class AuthorizedCall(StreamCall):
             return
         self._is_processing = True
         try:
-            while self._held and not self._authorizing and not self.stream.closed:
-                message = self._held.popleft()
-                if message is None:
-                    self._call.on_half_close()
-                elif self._policy is None:
-                    self._call.reject(PermissionDeniedError())
-                else:
-                    self._admit(message, self._policy)
+            self._dispatch_held()
         except Exception:
             # Held messages are processed inside the engine's turn, where an exception would stop the member.
             self._call.end(internal_error(self.stream.head.path.decode()))
         finally:
             self._is_processing = False
+
+    def _dispatch_held(self) -> None:
+        while self._held and not self._authorizing and not self.stream.closed:
+            message = self._held.popleft()
+            if message is None:
+                self._call.on_half_close()
+            elif self._policy is None:
+                self._call.reject(PermissionDeniedError())
+            else:
+                self._admit(message, self._policy)
 
     def _admit(self, message: bytes, policy: Policy) -> None:
         try:
