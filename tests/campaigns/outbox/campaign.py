@@ -82,6 +82,8 @@ class Campaign:
         self._second_store = type(store)()
         self._proxy = Proxy([store.endpoint])
         self._kv = Client(store.endpoint, timeout=PATIENCE_SECONDS)
+        # The store must not be killed during the campaign's own trim, which would then fail with an unknown outcome.
+        self._store_lock = asyncio.Lock()
         self._traps = Traps(directory)
         self._history = History()
         self._in_store = StoreObserver(self._kv, self._history)
@@ -257,7 +259,8 @@ class Campaign:
         """Resume the relay when its successor has stored its batch, and no message or job shows that any more."""
         pid = await self._stop_at(point, "paused")
         await self._new_events_take_effect()
-        await self._in_store.trim(self._in_database)
+        async with self._store_lock:
+            await self._in_store.trim(self._in_database)
         self._fleet.signal(pid, signal.SIGCONT)
 
     async def _pause_consumer(self) -> None:
@@ -280,12 +283,13 @@ class Campaign:
         self._count(point.value)
 
     async def _kill_store(self, seconds: float) -> None:
-        self._count("killed: the store")
-        self._store.kill()
-        await asyncio.sleep(seconds)
-        await self._new_commits()  # a transaction never waits for the store
-        self._store.start(wait=False)
-        await asyncio.to_thread(self._store.wait_ready, PATIENCE_SECONDS)
+        async with self._store_lock:
+            self._count("killed: the store")
+            self._store.kill()
+            await asyncio.sleep(seconds)
+            await self._new_commits()  # a transaction never waits for the store
+            self._store.start(wait=False)
+            await asyncio.to_thread(self._store.wait_ready, PATIENCE_SECONDS)
 
     async def _kill_database(self, seconds: float) -> None:
         self._count("locked: the database" if isinstance(self._database, SQLite) else "killed: the database")
