@@ -210,7 +210,7 @@ CAMPAIGNS = [
         "network",
         "The recipes recover from network faults within seconds",
         "python -m tests.campaigns.network --page tests/campaigns/network/RESULTS.md",
-        Lane.BUSY,
+        Lane.ALONE,
         needs=_NETWORK,
     ),
     Step(
@@ -330,7 +330,7 @@ CAMPAIGNS = [
 """The rows of the table in ``docs/trust.md``."""
 
 STEPS = [*_QUICK_CHECKS, _MAIN_SUITE, *_OTHER_PLATFORMS, *_BENCHMARKS, *_SLOW_SUITES, *CAMPAIGNS]
-"""The steps of a release in the order in which they run, with the quick ones first."""
+"""The steps of a release, with the quick ones first. Each lane runs its steps in this order."""
 
 CAMPAIGN_TARGETS = (
     "trust",

@@ -9,7 +9,6 @@ import shutil
 import sys
 import time
 from collections.abc import Callable
-from itertools import groupby
 from pathlib import Path
 
 from kvserver import __version__
@@ -106,12 +105,13 @@ async def _run_step(root: Path, step: Step) -> Attempt:
 async def run_steps(root: Path, steps: list[Step], report: Callable[[Step, Attempt], None]) -> None:
     """Run the steps, also after one has failed, and report each attempt when it ends."""
 
-    async def run_lane(its_steps: list[Step]) -> None:
-        for step in its_steps:
-            report(step, await _run_step(root, step))
+    async def run_lane(lane: Lane) -> None:
+        for step in steps:
+            if step.lane is lane:
+                report(step, await _run_step(root, step))
 
-    for _, neighbours in groupby(steps, lambda step: step.lane is Lane.ALONE):
-        phase = list(neighbours)
-        async with asyncio.TaskGroup() as group:
-            for lane in Lane:
-                group.create_task(run_lane([step for step in phase if step.lane is lane]))
+    await run_lane(Lane.ALONE)
+    async with asyncio.TaskGroup() as group:
+        for lane in Lane:
+            if lane is not Lane.ALONE:
+                group.create_task(run_lane(lane))

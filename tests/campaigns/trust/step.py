@@ -17,7 +17,7 @@ EVERYTHING = (".",)
 
 
 class Lane(Enum):
-    """The lanes other than ``ALONE`` run in parallel, each with one step at a time."""
+    """``ALONE`` runs first. The other lanes then run in parallel, each with one step at a time."""
 
     ALONE = auto()
     """The step uses all cores or measures time, so nothing runs beside it."""

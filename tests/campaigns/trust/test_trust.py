@@ -130,8 +130,8 @@ def test_lanes_run_in_parallel_and_only_after_the_steps_that_run_alone(root: Pat
     # Opening a named pipe blocks until its other end is opened.
     after_alone = f"assert 'alone' in open({RESULTS_FILE!r}).read()"
     steps = (
-        step("alone", f"import os; os.mkfifo('build/pipe'); {PASS}"),
         step("reader", f"{after_alone}; open('build/pipe'); {PASS}", lane=Lane.BUSY, timeout_seconds=60),
+        step("alone", f"import os; os.mkfifo('build/pipe'); {PASS}"),
         step("writer", f"{after_alone}; open('build/pipe', 'w'); {PASS}", lane=Lane.WAITING, timeout_seconds=60),
     )
     assert check(root, *steps) == 0
