@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -24,6 +24,19 @@ TUTORIALS = [ROOT / "docs/getting-started.md", *sorted(ROOT.glob("docs/tutorials
 def test_wrong_output_fails(tmp_path: Path, shown: str, error: str) -> None:
     with closing(Walkthrough(tmp_path)) as reader, pytest.raises(AssertionError, match=error):
         reader.read(f"```console\n# Terminal 1\n$ seq 2\n{shown}\n```")
+        reader.finish()
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(sys.platform != "linux", reason="needs setsid and /proc")
+@pytest.mark.parametrize(
+    ("command", "is_accepted"),
+    [("true", True), ("echo 1", True), ("echo 2", False), ("echo 1; echo 1", False)],
+)
+def test_optional_line_may_be_printed_once(tmp_path: Path, command: str, is_accepted: bool) -> None:
+    outcome = nullcontext() if is_accepted else pytest.raises(AssertionError, match="omits")
+    with closing(Walkthrough(tmp_path)) as reader, outcome:
+        reader.read(f"<!-- sometimes: 1 -->\n```console\n# Terminal 1\n$ {command}\n```")
         reader.finish()
 
 

@@ -10,6 +10,7 @@ The notation:
 - ``<!-- varies: 4101 -->`` above a block: these words differ between runs; later commands get the real value of one
   with two or more characters
 - ``<!-- eventually -->`` above that: repeat the block's one query until it prints this output
+- ``<!-- sometimes: TEXT -->`` directly above a block that stops a program: its output may end with this line
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ from tests.support.processes import free_port
 from tests.support.waiting import until
 
 BLOCK = re.compile(
-    r"(?P<eventually><!-- eventually -->\n)?(?:<!-- varies: (?P<varies>[^\n]*) -->\n)?" + LABELLED.pattern,
+    r"(?P<eventually><!-- eventually -->\n)?(?:<!-- varies: (?P<varies>[^\n]*) -->\n)?"
+    r"(?:<!-- sometimes: (?P<sometimes>[^\n]*) -->\n)?" + LABELLED.pattern,
     LABELLED.flags,
 )
 KEYS = {"^C": "\x03", "^D": "\x04", "^Z": "\x1a", "[Enter]": "\n"}
@@ -95,6 +97,8 @@ class Walkthrough:
         terminal = self._terminals[block["label"]]
         varies = (block["varies"] or "").split()
         lines = [line for line in block["code"].splitlines() if line]
+        if block["sometimes"]:
+            assert not terminal.unread(), f"the page omits {terminal.unread()}"
         if block["eventually"]:
             command, *lines = lines
             self._poll(terminal, command, lines, varies)
@@ -109,6 +113,10 @@ class Walkthrough:
                 self._eliding.add(terminal)
             else:
                 self._expect(terminal, line, varies)
+        if block["sometimes"]:
+            terminal.wait_for_prompt()
+            if terminal.unread() == [block["sometimes"]]:
+                terminal.mark_read(1)
 
     def _finish_command(self, terminal: Terminal) -> None:
         """Wait for the prompt, and check that the page showed or elided everything before it."""
