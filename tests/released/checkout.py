@@ -31,8 +31,9 @@ V0_8 = "7b24841e"
 V0_9 = "11aeecef"
 V0_10 = "fe84fc3c"
 V0_11 = "cc8e45f9"
+V0_12 = "14dbf69d"
 
-RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11)
+RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12)
 
 LATEST = V0_11
 LATEST_VERSION = "0.11.0"
