@@ -103,7 +103,7 @@ async def test_config_validator_exception_rejects_only_that_update(kv: Client) -
         await kv.put("c", '{"size": 1}')  # back to what is in force
         await kv.put("other", "x")
         assert (await events.next(SECONDS)).text == "x"
-        assert config.last_error is None
+        await eventually(lambda: config.last_error is None)
         await kv.put("c", '{"size": 2}')
         await config.wait_for(lambda settings: settings.size == 2, timeout=SECONDS)
 
