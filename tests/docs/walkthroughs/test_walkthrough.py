@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from contextlib import closing, nullcontext
 from pathlib import Path
 
@@ -10,13 +9,13 @@ import pytest
 
 from docs._ext.labelled_blocks import LABELLED
 from tests.docs.pages import CODE, ROOT
-from tests.docs.walkthroughs.walkthrough import Walkthrough
+from tests.docs.walkthroughs.walkthrough import Walkthrough, needs_linux
 
 TUTORIALS = [ROOT / "docs/getting-started.md", *sorted(ROOT.glob("docs/tutorials/*.md"))]
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(sys.platform != "linux", reason="needs setsid and /proc")
+@needs_linux
 @pytest.mark.parametrize(
     ("shown", "error"),
     [("1\n3", "shows '3' for '2'"), ("2\n1", "shows '2' for '1'"), ("1", "omits"), ("...\n1", "omits")],
@@ -28,7 +27,7 @@ def test_wrong_output_fails(tmp_path: Path, shown: str, error: str) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(sys.platform != "linux", reason="needs setsid and /proc")
+@needs_linux
 @pytest.mark.parametrize(
     ("command", "is_accepted"),
     [("true", True), ("echo 1", True), ("echo 2", False), ("echo 1; echo 1", False)],

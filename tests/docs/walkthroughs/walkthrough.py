@@ -42,11 +42,12 @@ KEYS = {"^C": "\x03", "^D": "\x04", "^Z": "\x1a", "[Enter]": "\n"}
 PORT = re.compile(r"\b800\d\b")
 WORD = re.compile(r"(\.\.\.|\w+(?:[.:@-]\w+)*)")
 ARGUMENT = re.compile(r"[^ ']+")
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs setsid and /proc")
 MARKS = [
     pytest.mark.only_warnings(NEW_STORE),
     pytest.mark.slow,
     pytest.mark.processes,
-    pytest.mark.skipif(sys.platform != "linux", reason="needs setsid and /proc"),
+    needs_linux,
 ]
 both_forms = pytest.mark.parametrize("form", ["blocking", "asyncio"])
 
