@@ -44,6 +44,9 @@ def _warn_once(what: str, stored: str, other: str) -> None:
     advice = f"pass the string {stored!r} instead"
     if what in _IN_OUTBOX_ROWS:
         advice += f" (with an outbox, which stores {other!r}, pass the one that your handlers already read)"
+    elif what == "service name":
+        # The HTTP clients match a URL's host against the member's value, so the URLs must change with the name.
+        advice += f" (and use it as the host of each URL that now calls the service as {other!r})"
     logger.warning(
         "the %s is an enum member, whose spellings %r and %r do not match each other; %s, because switching to the "
         "other spelling is a rename, which can repeat or strand work",

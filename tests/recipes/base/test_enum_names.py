@@ -190,6 +190,25 @@ def test_advised_job_id_can_be_used_again_after_its_job(svc, caplog):
         assert runs.get(timeout=SECONDS_MAX) == "second"
 
 
+def test_service_is_still_called_by_name_after_following_the_advice(node, namespace, caplog):
+    def assert_reachable(name: str, host: str) -> None:
+        """Register the store's own HTTP port as an instance of a service, and call it through a URL with this host."""
+        svc = sync.Service(name, endpoints=node.endpoint, namespace=namespace)
+        svc.register(address=node.endpoint, drain=0)
+        instances = svc.discover(name)
+        client = svc.httpx(services=[name], trust_env=False)
+        with svc:
+            instances.wait_for(timeout=SECONDS_MAX)
+            assert client.get(f"http://{host}/version").is_success
+
+    # If routing breaks, the host goes to the system's resolver, so it is one that never leaves this machine.
+    assert_reachable(Enum("Hosts", {"localhost": "localhost"}, type=str).localhost, "localhost")
+    (warning,) = caplog.messages
+    assert "use it as the host of each URL that now calls the service as 'localhost'" in warning
+    name = re.search(r"pass the string '(.+?)' instead", warning)[1]
+    assert_reachable(name, name)
+
+
 @pytest.fixture
 def shop(node, namespace, tmp_path) -> Iterator[Shop]:
     shop = Shop(f"sqlite:///{tmp_path / 'shop.db'}?timeout=60", endpoints=node.endpoint, namespace=namespace)
