@@ -2,7 +2,7 @@
 
 ``StateMachine`` authorizes writes at apply time, against the state at that point, so their policy only requires an
 authenticated user. Reads are checked by their policy, and again if users or roles change before the response is sent.
-Open streams are rechecked on every change.
+Open streams are rechecked on every change that may take access away.
 
 A policy that is stricter than etcd's has a comment explaining why.
 """

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Generator, Iterable
 from itertools import chain, islice
 
-from kvserver import errors
+from kvserver.auth.lease_access import check_lease, check_lease_before_format_5
 from kvserver.auth.store import AuthStore, Identity
 from kvserver.lease import Lessor
 from kvserver.mvcc.txn import SLICE_OPERATIONS, Operation, Txn
@@ -54,7 +54,7 @@ class RequestChecks:
             check(who, request.key, request.range_end)
 
     def txn(self, who: Identity | None, txn: Txn, checked_leases: set[int] | None = None) -> None:
-        """Check a txn recursively. Compares require read access. Each lease is checked once: it may have many keys."""
+        """Check a txn recursively. Compares require read access. Each lease is checked once."""
         if checked_leases is None:
             checked_leases = set()
         self._compares(who, txn.compares)
@@ -103,16 +103,13 @@ class RequestChecks:
         self._lease(who, lease_id, write=False)
 
     def _lease(self, who: Identity | None, lease_id: int, *, write: bool) -> None:
-        store = self.store
-        if store.is_root(who) or not self._lessor.key_count(lease_id):
+        lease = self._lessor.find(lease_id)
+        if lease is None or not lease.keys or self.store.is_root(who):
             return
-        keys = self._lessor.keys(lease_id)
-        first, last = (min(keys), max(keys)) if self._checks_every_key() else (keys[0], keys[-1])
-        try:
-            store.check_range(who, first, last + b"\0", write=write)  # usually contiguous
-        except errors.PermissionDeniedError:
-            for key in keys:
-                store.check_range(who, key, b"", write=write)
+        if self._checks_every_key():
+            check_lease(self.store, who, lease, write=write)
+        else:
+            check_lease_before_format_5(self.store, who, lease, write=write)
 
     def all_leases(self, who: Identity | None) -> None:
         """Check that the user may list all leases."""

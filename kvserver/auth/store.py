@@ -14,7 +14,7 @@ Error codes, error messages and the order of the checks match etcd's.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -77,12 +77,15 @@ class AuthStore:
     Attributes:
         enabled: Whether permissions are enforced.
         revision: The auth revision. Starts at 1 and increments on each change.
+        revocations: Counts the changes that may have taken access away. A permission check that has passed stays valid
+            while this count is unchanged. It is local to this member, and not part of the replicated state.
         tokens: The active login tokens.
     """
 
     def __init__(self, token_ttl_seconds: float) -> None:
         self.enabled = False
         self.revision = 1
+        self.revocations = 0
         self.tokens = Tokens(token_ttl_seconds)
         self._users: dict[str, User] = {}
         self._roles: dict[str, Role] = {}
@@ -167,8 +170,16 @@ class AuthStore:
         return rights
 
     def _changed(self) -> None:
+        """Record a change that may take access away."""
         self.revision += 1
+        self.revocations += 1
         self._permission_cache.clear()
+
+    def _access_added(self, users: Iterable[str] = ()) -> None:
+        """Record a change that gives these users more access, and takes none away from any user."""
+        self.revision += 1
+        for name in users:
+            self._permission_cache.pop(name, None)
 
     # -- enabling -------------------------------------------------------------------------------------------------
 
@@ -187,6 +198,7 @@ class AuthStore:
         if ROOT not in root.roles:
             raise errors.RootRoleNotExistError
         self.enabled = True
+        self.revocations += 1
 
     def disable(self) -> None:
         """Disable authentication and invalidate all tokens."""
@@ -227,7 +239,7 @@ class AuthStore:
         if name in self._users:
             raise errors.UserExistsError
         self._users[name] = User("" if no_password else password, no_password)
-        self._changed()
+        self._access_added()
 
     def delete_user(self, name: str) -> None:
         """Delete a user and invalidate the user's tokens.
@@ -265,7 +277,7 @@ class AuthStore:
             self.role(role)
         if role not in user.roles:
             self._users[name] = replace(user, roles=tuple(sorted((*user.roles, role), key=str.encode)))
-            self._changed()
+            self._access_added([name])
 
     def revoke_role(self, name: str, role: str) -> None:
         """Revoke a role from a user.
@@ -322,7 +334,7 @@ class AuthStore:
         if name in self._roles:
             raise errors.RoleExistsError
         self._roles[name] = {}
-        self._changed()
+        self._access_added()
 
     def delete_role(self, name: str) -> None:
         """Delete a role and revoke it from all users.
@@ -351,8 +363,13 @@ class AuthStore:
         key, end = permission.key, permission.range_end
         if not key or (end and end != EVERY_KEY and end <= key):
             raise errors.InvalidAuthManagementError
-        self._roles[name] = _in_order({**self.role(name), (key, end): permission.permType})
-        self._changed()
+        role = self.role(name)
+        replaced = role.get((key, end))
+        self._roles[name] = _in_order({**role, (key, end): permission.permType})
+        if replaced is None or permission.permType in (replaced, READWRITE):
+            self._access_added([user for user in self._permission_cache if name in self._users[user].roles])
+        else:
+            self._changed()
 
     def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> None:
         """Revoke a role's permission for exactly this range.
@@ -401,6 +418,7 @@ class AuthStore:
         roles = {role.name.decode(): _role_of(role) for role in state.roles}
         self._users, self._roles = users, roles
         self.revision, self.enabled = state.revision, state.enabled
+        self.revocations += 1
         self._permission_cache.clear()
 
     def snapshot(self) -> dict[str, object]:

@@ -31,17 +31,32 @@ LeaseRow = tuple[int, ...]
 class Lease:
     """A lease with its ID, TTL in seconds and attached keys."""
 
-    __slots__ = ("expiry", "is_inherited", "keys", "lease_id", "queued", "ttl")
+    __slots__ = ("access", "attachments", "expiry", "is_inherited", "keys", "lease_id", "queued", "ttl")
 
     def __init__(self, lease_id: int, ttl: int) -> None:
         self.lease_id = lease_id
         self.ttl = ttl
         self.keys: dict[bytes, None] = {}
+        """The attached keys, in attachment order."""
+        self.attachments = 0
+        """How often a key has been attached on this member. Detaching a key does not decrease it."""
+        self.access: object = None
+        """The cache of ``kvserver.auth.lease_access``. It is stored here so that it is freed with the lease."""
         self.expiry: float | None = None
         self.is_inherited = False
         """Whether the expiry was carried over from an earlier leader, and the lease has not been renewed since."""
         self.queued = 0.0
         """The time at which the lessor next checks whether this lease has expired. It is never after ``expiry``."""
+
+    def newest_keys(self, count: int) -> list[bytes]:
+        """Return up to ``count`` of the keys that were attached last, in time that is proportional to ``count``."""
+        if count >= len(self.keys):
+            return list(self.keys)
+        # `reversed` would step over the dict's slots of all recently detached keys on every call. `popitem` does that
+        # only once, because it also discards those slots.
+        newest = [self.keys.popitem()[0] for _ in range(count)]
+        self.keys.update(dict.fromkeys(reversed(newest)))
+        return newest
 
 
 class TimeToLive(NamedTuple):
@@ -148,6 +163,10 @@ class Lessor:
         """Return the keys of an existing lease, in attachment order."""
         return list(self._leases[lease_id].keys)
 
+    def find(self, lease_id: int) -> Lease | None:
+        """Return a lease, or None if it does not exist."""
+        return self._leases.get(lease_id)
+
     def key_count(self, lease_id: int) -> int:
         """Return the number of keys attached to a lease, or 0 if the lease does not exist."""
         lease = self._leases.get(lease_id)
@@ -162,6 +181,7 @@ class Lessor:
         lease = self._leases.get(lease_id)
         if lease is not None:
             lease.keys[key] = None
+            lease.attachments += 1
 
     def detach(self, lease_id: int, key: bytes) -> None:
         """Detach a key from a lease. Does nothing if the lease no longer exists."""

@@ -7,7 +7,7 @@ context variable, which tasks inherit, and attached to the call's proposals; see
 
 A lagging member may have missed a login or a grant, so it catches up with the leader once before it rejects a call. It
 may also have missed a revocation. Reads are therefore rechecked if users or roles changed before the response, writes
-are checked when they are applied, and long-lived calls are rechecked on every change.
+are checked when they are applied, and long-lived calls are rechecked on every change that may take access away.
 """
 
 from __future__ import annotations
@@ -121,6 +121,7 @@ class Authorizer:
         """The latest call's metadata and caller. A client with many calls in flight sends the same metadata."""
         self._long_calls: list[LongLivedCall] = []
         self._size_after_prune = 0
+        self._rechecked_revocations = self._auth.revocations
 
     @property
     def enabled(self) -> bool:
@@ -327,14 +328,18 @@ class Authorizer:
     # -- long-lived calls -----------------------------------------------------------------------------------------
 
     def keep(self, call: LongLivedCall) -> None:
-        """Track an open call, to recheck it whenever users or roles change."""
+        """Track an open call, to recheck it whenever access may have been taken away."""
         if len(self._long_calls) > 2 * self._size_after_prune + 16:
             self._long_calls = [known for known in self._long_calls if known.is_open]
             self._size_after_prune = len(self._long_calls)
         self._long_calls.append(call)
 
     def reauthorize_all(self) -> None:
-        """Recheck all long-lived calls after users or roles have changed."""
+        """Recheck all long-lived calls after a change to users or roles, unless the change has only added access."""
+        # A recheck visits every open watch, and creating the role of one service takes hundreds of changes.
+        if self._rechecked_revocations == self._auth.revocations:
+            return
+        self._rechecked_revocations = self._auth.revocations
         calls, self._long_calls = self._long_calls, []
         for call in calls:
             if call.is_open:
