@@ -81,8 +81,10 @@ class KvError(Exception):
         """Return this error without its traceback, so that it can be stored as a value.
 
         Storing an error in a frame of its own traceback creates a reference cycle. That would keep the request,
-        possibly megabytes, alive until the next garbage collection.
+        possibly megabytes, alive until the next garbage collection. Chained exceptions are dropped too, because their
+        tracebacks lead to the same frames.
         """
+        self.__context__ = self.__cause__ = None
         return self.with_traceback(None)
 
 

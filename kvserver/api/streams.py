@@ -149,9 +149,23 @@ class AnonymousCall:
 
 
 class AuthorizedCall(StreamCall):
-    """Wraps a call that starts with authentication enabled: authorizes each message, in order, before delivery."""
+    """Wraps a call that starts with authentication enabled: authorizes each message, in order, before delivery.
 
-    __slots__ = ("_authorizing", "_call", "_caller", "_held", "_is_processing", "_policy", "_request", "_users")
+    Messages that arrive while an authorization waits for the leader form a backlog. The client is paused until that
+    backlog is processed, and ``Authorizer.backlogs`` bounds its size.
+    """
+
+    __slots__ = (
+        "_authorizing",
+        "_call",
+        "_caller",
+        "_has_backlog",
+        "_held",
+        "_is_processing",
+        "_policy",
+        "_request",
+        "_users",
+    )
 
     def __init__(self, users: Authorizer, call: StreamCall) -> None:
         super().__init__(call.stream)
@@ -160,6 +174,7 @@ class AuthorizedCall(StreamCall):
         self._policy = POLICIES.get(call.stream.head.path)
         self._authorizing = False
         self._is_processing = False
+        self._has_backlog = False
         self._held: deque[bytes | None] = deque()
         """Messages received while another was being authorized. None marks the half-close."""
         self._caller: Caller | None = None
@@ -178,18 +193,34 @@ class AuthorizedCall(StreamCall):
 
     def on_message(self, message: bytes, /) -> None:
         self._held.append(message)
-        self._process_held()
+        if self._authorizing:
+            self._has_backlog = True
+            self.stream.pause_requests(True)
+            self._users.backlogs.add(self, message)
+        else:
+            self._process_held()
 
     def on_half_close(self) -> None:
         self._held.append(None)
         self._process_held()
 
     def on_closed(self) -> None:
-        self._held.clear()
+        self._drop_backlog()
         self._call.on_closed()
 
     def on_drained(self) -> None:
         self._call.on_drained()
+
+    def end(self, error: KvError) -> None:
+        self._call.end(error)
+        self._drop_backlog()
+
+    def _drop_backlog(self) -> None:
+        self._held.clear()
+        if self._has_backlog:
+            self._has_backlog = False
+            self._users.backlogs.forget(self)
+            self.stream.pause_requests(False)
 
     def _process_held(self) -> None:
         # An authorization that completes immediately calls this method again. The running loop takes the next message,
@@ -204,13 +235,18 @@ class AuthorizedCall(StreamCall):
             self._call.end(internal_error(self.stream.head.path.decode()))
         finally:
             self._is_processing = False
+        if self._has_backlog and (self.stream.closed or not self._held):
+            self._drop_backlog()
 
     def _dispatch_held(self) -> None:
         while self._held and not self._authorizing and not self.stream.closed:
             message = self._held.popleft()
             if message is None:
                 self._call.on_half_close()
-            elif self._policy is None:
+                continue
+            if self._has_backlog:
+                self._users.backlogs.remove(self, message)
+            if self._policy is None:
                 self._call.reject(PermissionDeniedError())
             else:
                 self._admit(message, self._policy)
@@ -221,6 +257,11 @@ class AuthorizedCall(StreamCall):
         except DecodeError:
             self._call.on_message(message)  # only reports the decode error to the client
             return
+        if policy.is_exempt is not None and policy.is_exempt(request):
+            # A client that only asks for progress is not idle, and may need its token again later.
+            self._users.record_use(self.stream.head.metadata)
+            self._call.on_message(message)
+            return
 
         def proceed(caller: Caller | None) -> None:
             self._authorizing = False
@@ -228,7 +269,7 @@ class AuthorizedCall(StreamCall):
                 self._caller = caller
                 self._request = request
                 self._call.on_message(message)
-                self._process_held()
+            self._process_held()
 
         def reject(error: KvError) -> None:
             self._authorizing = False
@@ -236,7 +277,7 @@ class AuthorizedCall(StreamCall):
                 self._call.end(error)
             elif not self.stream.closed:
                 self._call.reject(error)
-                self._process_held()
+            self._process_held()
 
         self._authorizing = True
         stream = self.stream

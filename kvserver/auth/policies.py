@@ -48,6 +48,10 @@ class Policy(NamedTuple):
     """Whether the check waits until the member has caught up with the leader. Used for changes that are not rechecked
     at apply time.
     """
+    is_exempt: Callable[[Any], bool] | None = None
+    """Whether a message of a streaming call needs no authorization, so that it works after the stream's token has
+    expired.
+    """
 
 
 def _allow_all(checks: RequestChecks, who: Identity | None, request: object) -> None:
@@ -91,9 +95,12 @@ def _is_short_read(txn: Txn) -> bool:
 
 
 def _watch(checks: RequestChecks, who: Identity | None, request: pb.WatchRequest) -> None:
-    if request.HasField("create_request"):
-        wanted = request.create_request
-        checks.store.check_range(who, wanted.key or b"\0", wanted.range_end)
+    wanted = request.create_request
+    checks.store.check_range(who, wanted.key or b"\0", wanted.range_end)
+
+
+def _creates_no_watch(request: pb.WatchRequest) -> bool:
+    return not request.HasField("create_request")
 
 
 def _renewal(checks: RequestChecks, who: Identity | None, request: pb.LeaseKeepAliveRequest) -> None:
@@ -165,7 +172,7 @@ POLICIES: dict[bytes, Policy] = {
     b"/etcdserverpb.KV/DeleteRange": ANY_USER,
     b"/etcdserverpb.KV/Txn": Policy(_txn, reveals=_is_short_read),
     b"/etcdserverpb.KV/Compact": Policy(_root),
-    b"/etcdserverpb.Watch/Watch": Policy(_watch, parse=pb.WatchRequest.FromString),
+    b"/etcdserverpb.Watch/Watch": Policy(_watch, parse=pb.WatchRequest.FromString, is_exempt=_creates_no_watch),
     b"/etcdserverpb.Lease/LeaseGrant": ANY_USER,
     b"/etcdserverpb.Lease/LeaseRevoke": ANY_USER,
     b"/etcdserverpb.Lease/LeaseKeepAlive": Policy(_renewal, parse=pb.LeaseKeepAliveRequest.FromString),

@@ -28,6 +28,7 @@ from kvserver.node.core import log_records
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.transport import Done, Result
 from kvserver.node.read_guard import serve_read
+from kvserver.node.stream_backlogs import StreamBacklogs
 
 
 class Caller:
@@ -115,6 +116,7 @@ class Authorizer:
         self._machine = engine.machine
         self._auth = engine.machine.auth
         self.signed = signed
+        self.backlogs = StreamBacklogs()
         self._callers: dict[bytes, Caller] = {}
         """Cached callers, by raw token."""
         self._latest: tuple[Mapping[bytes, bytes] | None, Caller | None] = None, None
@@ -155,9 +157,7 @@ class Authorizer:
             InvalidAuthTokenError: the token is unknown or has expired.
             AuthOldRevisionError: users or roles have changed since the signed token was issued.
         """
-        token = metadata.get(b"token")
-        if token is None:
-            token = metadata.get(b"authorization")
+        token = _token_in(metadata)
         if token is not None:
             caller = self._caller_of(token.removeprefix(b"Bearer "))
             if len(self._callers) >= limits.CALLERS_KNOWN_MAX:
@@ -169,6 +169,12 @@ class Authorizer:
             # A gateway proxy's certificate must not authenticate the HTTP clients behind it.
             return Caller(Identity(certificate_name, self._auth.revision), None)
         return None
+
+    def record_use(self, metadata: Mapping[bytes, bytes]) -> None:
+        """Restart the idle timer of a call's simple token. A token that is unknown or has expired stays invalid."""
+        token = _token_in(metadata)
+        if token is not None and self.signed is None:
+            self._auth.tokens.use(digest_of(token.removeprefix(b"Bearer ")), self._machine.now)
 
     def _caller_of(self, token: bytes) -> Caller:
         auth, now = self._auth, self._machine.now
@@ -298,7 +304,7 @@ class Authorizer:
             caller = None if policy.is_anonymous else self.identify(head.metadata, certificate_name)
             policy.check(self._machine.checks, None if caller is None else caller.who, request)
         except KvError as rejection:
-            return rejection
+            return rejection.as_result()
         context = current_caller.set(caller)
         try:
             proceed(caller)
@@ -322,7 +328,7 @@ class Authorizer:
             try:
                 self.check(path, caller, request)
             except KvError as rejection:
-                result = rejection
+                result = rejection.as_result()
         done(result)
 
     # -- long-lived calls -----------------------------------------------------------------------------------------
@@ -345,3 +351,8 @@ class Authorizer:
             if call.is_open:
                 call.reauthorize()
         self._long_calls += [call for call in calls if call.is_open]
+
+
+def _token_in(metadata: Mapping[bytes, bytes]) -> bytes | None:
+    token = metadata.get(b"token")
+    return metadata.get(b"authorization") if token is None else token

@@ -472,6 +472,9 @@ class StreamCall:
             if self._conversion is None:
                 self._convert_next()
 
+    def pause_requests(self, is_paused: bool) -> None:
+        """Do nothing, because the gateway has no flow control for a single call."""
+
     def notify_when_drained(self) -> None:
         """Ask for ``on_drained`` after the next progress, although the high-water mark was not exceeded."""
         self._was_high = True

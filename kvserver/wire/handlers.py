@@ -85,6 +85,9 @@ class ServerStream(Protocol):
     def send_in_parts(self, *parts: bytes) -> None:
         """Send one large message in parts, without joining them."""
 
+    def pause_requests(self, is_paused: bool) -> None:
+        """Stop or resume granting flow control window to the client. Messages can still arrive during a pause."""
+
     def notify_when_drained(self) -> None:
         """Ask for ``on_drained`` after the next progress, although the high-water mark was not exceeded."""
 

@@ -24,11 +24,12 @@ from kvserver.wire.limits import WireLimits
 class InboundStream(OutStream):
     """A stream that also receives: its window, and the reservation of its current request."""
 
-    __slots__ = ("_inbound", "_reservation", "recv_window", "when_admitted")
+    __slots__ = ("_inbound", "_is_paused", "_reservation", "recv_window", "when_admitted")
 
     def __init__(self, conn: InboundConnection, stream_id: int) -> None:
         super().__init__(stream_id, conn._peer_window)
         self._inbound = conn
+        self._is_paused = False
         self._reservation: Reservation | None = None
         self.recv_window = conn.limits.stream_window_bytes
         self.when_admitted: Callable[[], None] | None = None
@@ -80,15 +81,21 @@ class InboundStream(OutStream):
         if self.is_held_back or not self.is_receiving:
             return
         conn = self._inbound
-        initial = conn.limits.stream_window_bytes
+        wanted = 0 if self._is_paused else conn.limits.stream_window_bytes
         reservation = self._reservation
         missing = 0 if reservation is None or reservation.is_waiting else reservation.size - reservation.held_bytes
         window = self.recv_window - conn._window_cut
-        if window <= max(missing, initial // 2):
-            increment = missing + initial - window
+        increment = missing + wanted - window
+        if increment and window <= max(missing, wanted // 2):
             self.recv_window += increment
             conn._out.append(frames.window_update(self.stream_id, increment))
             conn._wake()
+
+    def pause_requests(self, is_paused: bool) -> None:
+        """Stop or resume granting window. A paused client may still finish a request that is already admitted."""
+        self._is_paused = is_paused
+        if not is_paused:
+            self.grant_window()
 
     def _admitted(self) -> None:
         (self.when_admitted or self.grant_window)()

@@ -60,6 +60,7 @@ class FakeStream:
         self.sent: list[bytes] = []
         self.buffered_bytes = 0
         self.closed = False
+        self.is_paused = False
         self.ending: tuple[int, str] | None = None
         self.on_finish: Callable[[], None] = lambda: None
 
@@ -76,6 +77,10 @@ class FakeStream:
     def send_in_parts(self, *parts: bytes) -> None:
         """Take a message."""
         self.send(b"".join(parts))
+
+    def pause_requests(self, is_paused: bool) -> None:
+        """Remember whether the client is paused."""
+        self.is_paused = is_paused
 
     def notify_when_drained(self) -> None:
         """Do nothing: the test calls ``on_drained``."""
