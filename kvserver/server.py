@@ -603,8 +603,8 @@ class Server:
     def _set_failed(self, error: Exception) -> None:
         if self._closed is not None and not self._closed.done():
             self._closed.set_exception(error)
-            # Mark the exception as retrieved. Otherwise asyncio logs "exception was never retrieved" if nobody calls
-            # `wait_closed`.
+            # Mark the exception as retrieved. Otherwise asyncio logs "exception was never retrieved" if
+            # `wait_closed` is never called.
             self._closed.exception()
 
     def _set_closed(self) -> None:
