@@ -91,6 +91,13 @@ def settings(path: str) -> Iterator[tuple[str, str, object]]:
         if key in _SECTIONS and isinstance(value, dict):
             for inner, inner_value in value.items():
                 name = _SECTIONS[key] + str(inner)
+                # Many installation guides repeat the prefix. Applying such a key would change how a copied file works:
+                # with peer-client-cert-auth, members with automatic certificates would reject each other.
+                if name.startswith("peer-peer-"):
+                    raise ConfigError(
+                        f"{path}: {key}.{inner}: no such setting; etcd ignores this line, so delete it, "
+                        f"or write {name.removeprefix('peer-peer-')} if the setting should apply"
+                    )
                 if name := _NAMES.get(name, name):
                     yield name, f"{path}: {key}.{inner}", inner_value
         else:
