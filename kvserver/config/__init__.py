@@ -43,7 +43,9 @@ from kvserver.config.options import (
     RETENTION_NOT_SET,
     Options,
 )
+from kvserver.config.redaction import hide_logins
 from kvserver.config.sources import nearest
+from kvserver.errors import ConfigError
 from kvserver.security.settings import MEMBER_FILES, TlsSettings
 
 __all__ = [
@@ -216,6 +218,12 @@ class Config(Options):
             UsageError: The command line cannot be parsed (exit code 2 in etcd).
             ConfigError: A value is invalid, or sources conflict (exit code 1).
         """
-        values, notices = sources.read(argv, environ)
-        config = cls(**values)  # type: ignore[arg-type]
-        return replace(config, notices=(*notices, *tls.notices(config), *checks.notices(config)))
+        # Many messages quote a value, so logins are removed here, from all of them.
+        try:
+            values, notices = sources.read(argv, environ)
+            config = cls(**values)  # type: ignore[arg-type]
+        except ConfigError as error:
+            error.args = (hide_logins(str(error)),)
+            raise
+        notices += (*tls.notices(config), *checks.notices(config))
+        return replace(config, notices=tuple(map(hide_logins, notices)))

@@ -11,6 +11,7 @@ from kvserver import limits
 from kvserver.config import join_flags, tls
 from kvserver.config.flag_parsing import Flag, address_of, parse_duration, parse_initial_cluster, parse_url
 from kvserver.config.options import LOG_LEVELS, SPACE_POLICIES, Options
+from kvserver.config.redaction import hide_password
 from kvserver.errors import ConfigError
 from kvserver.security.settings import VERSIONS
 
@@ -33,9 +34,9 @@ def validate(config: Options) -> None:
             expected = bool
         if type(value) not in (expected, type(spec.default)) and not (expected is float and type(value) is int):
             raise ConfigError(f"--{name} must be given as {expected.__name__}, not {type(value).__name__} ({value!r})")
-        _check_text(name, value)
         if flag.refusal and value != spec.default:
-            raise ConfigError(f"--{name}={_shown(value)} is not supported: {flag.refusal}")
+            raise ConfigError(f"--{name}={hide_password(name, _shown(value))} is not supported: {flag.refusal}")
+        _check_text(name, value)
         if spec.name.endswith("_urls"):
             _check_urls(name, cast("tuple[str, ...]", value))
     if not config.listen_client_urls:

@@ -23,6 +23,7 @@ from kvserver.config.flag_parsing import (
 from kvserver.config.join_flags import CLIENT_PORT, listen_defaults
 from kvserver.config.misparsed_paths import with_places_in_use
 from kvserver.config.options import DEFAULT_CLIENT_URL, FLAGS, Options
+from kvserver.config.redaction import hide_in_argument
 from kvserver.errors import ConfigError
 
 ENVIRONMENT_PREFIXES = ("ETCD_", "KVSERVER_")
@@ -93,7 +94,7 @@ def read_arguments(argv: Sequence[str]) -> Given:
         body = word[2:] if word.startswith("--") else word[1:]
         name, separator, value = body.partition("=")
         if not name or name.startswith("-"):
-            raise UsageError(f"bad flag syntax: {word}")
+            raise UsageError(f"bad flag syntax: {hide_in_argument(word)}")
         if name in FLAGS:
             is_bool = FLAGS[name][1].is_bool
         elif name == FEATURE_GATES_FLAG:
@@ -126,11 +127,12 @@ def _read_environment(environ: Mapping[str, str], given: Given) -> tuple[Given, 
             value = environ[variable]
             name = by_variable.get(variable.removeprefix(prefix))
             if name is None:
+                # The value is left out, because images and scripts keep passwords in names like ETCD_ROOT_PASSWORD.
                 if set(variable) <= set(string.ascii_uppercase + string.digits + "_") and prefix != "KVSERVER_":
-                    notices.append(f"unrecognized environment variable: {variable}={value}")
+                    notices.append(f"unrecognized environment variable: {variable}")
                     continue
                 hint = nearest(variable.removeprefix(prefix).lower().replace("_", "-"), known)
-                notices.append(f"unrecognized environment variable: {variable}={value}{hint}")
+                notices.append(f"unrecognized environment variable: {variable}{hint}")
             elif not value:
                 continue  # an empty variable counts as unset, as in etcd
             elif name in given and name not in IGNORED:

@@ -14,6 +14,7 @@ import yaml
 
 from kvserver.config.flag_parsing import IGNORED, parse_bool, parse_duration, parse_unsigned
 from kvserver.config.options import FLAGS
+from kvserver.config.redaction import may_contain_password
 from kvserver.errors import ConfigError
 from kvserver.system.bounded_input import read_file
 from kvserver.system.textfile import decode_text, typographic_hint
@@ -65,6 +66,13 @@ for _kind in ("timestamp", "value"):
     _Loader.add_constructor(f"tag:yaml.org,2002:{_kind}", lambda loader, node: node.value)
 
 
+def _reason(error: yaml.YAMLError, text: str) -> str:
+    """Describe a syntax error. PyYAML's description quotes the file, so a file with a password gets only a position."""
+    if isinstance(error, yaml.MarkedYAMLError) and error.problem_mark and may_contain_password(text):
+        return f"syntax error in line {error.problem_mark.line + 1}, column {error.problem_mark.column + 1}"
+    return " ".join(str(error).split())
+
+
 def settings(path: str) -> Iterator[tuple[str, str, object]]:
     """Yield the flag name, source location and value of each setting in a file.
 
@@ -81,8 +89,8 @@ def settings(path: str) -> Iterator[tuple[str, str, object]]:
         document = yaml.load(text, _Loader)
     except yaml.YAMLError as error:
         raise ConfigError(
-            f"--config-file: {path} is not YAML: {' '.join(str(error).split())}{typographic_hint(text)}"
-        ) from error
+            f"--config-file: {path} is not YAML: {_reason(error, text)}{typographic_hint(text)}"
+        ) from None
     if document is None:
         return
     if not isinstance(document, dict):

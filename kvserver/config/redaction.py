@@ -1,0 +1,40 @@
+"""Keeps passwords out of the errors and warnings about settings, which end up in the server's log."""
+
+from __future__ import annotations
+
+import re
+
+HIDDEN = "<secret>"
+
+# A login follows a URL's scheme, or has the form user:password in an address without a scheme. A password may contain
+# any character, so the login extends to the last @ before the next URL.
+_LOGIN = re.compile(r"""(?:(?<=://)(?!/)|[^\s"'=,:/]+:(?!//))(?:(?!://)\S)+(?=@)""")
+
+
+def hide_logins(text: str) -> str:
+    """Return a text with a placeholder for the user and password of each URL.
+
+    >>> hide_logins("a=http://one:2380,b=http://root:p@ss@two:2380")
+    'a=http://one:2380,b=http://<secret>@two:2380'
+    """
+    return _LOGIN.sub(HIDDEN, text)
+
+
+def hide_password(flag: str, value: str) -> str:
+    """Return the value of a flag, with a placeholder for the password if the flag takes one."""
+    if flag == "discovery-password":
+        return HIDDEN
+    if flag == "discovery-user" and ":" in value:
+        return f"{value.partition(':')[0]}:{HIDDEN}"
+    return value
+
+
+def hide_in_argument(word: str) -> str:
+    """Return one word of a command line, such as ``--flag=value``, without passwords."""
+    flag, separator, value = word.partition("=")
+    return hide_logins(f"{flag}={hide_password(flag.lstrip('-'), value)}" if separator else word)
+
+
+def may_contain_password(text: str) -> bool:
+    """Return whether the text of a configuration file has a login in a URL, or a setting that takes a password."""
+    return "discovery-password" in text or "discovery-user" in text or hide_logins(text) != text
