@@ -120,6 +120,7 @@ class Site:
         cors: the allowed origins; ``*`` allows any.
         host_whitelist: the allowed host names; ``*`` allows any.
         metrics_only: serve only health and metrics.
+        has_gateway: whether to serve the gateway; otherwise its paths are unknown.
         budget: is charged for unsent responses; unlimited by default.
     """
 
@@ -132,12 +133,13 @@ class Site:
         cors: Sequence[str] = ("*",),
         host_whitelist: Sequence[str] = ("*",),
         metrics_only: bool = False,
+        has_gateway: bool = True,
         budget: ResponseBudget | None = None,
         requests: RequestBudget | None = None,
     ) -> None:
         self.budget = budget or ResponseBudget()
         self.requests = requests or RequestBudget()
-        self._routes = {} if metrics_only else build_routes(methods)
+        self._routes = build_routes(methods) if has_gateway and not metrics_only else {}
         self._message_bytes_max = max_request_bytes + limits.GRPC_OVERHEAD_BYTES
         self.body_bytes_max = 2 * self._message_bytes_max
         self.is_stopping = False
@@ -186,7 +188,7 @@ class Site:
         if page is not None:
             return PageTarget(page)
         for prefix in PREFIXES:
-            if path.startswith(prefix) and not self._metrics_only:
+            if path.startswith(prefix) and self._routes:
                 return self._rpc_target(path.removeprefix(prefix), start_line, headers)
         return error_target(404, "404 page not found")
 
@@ -196,7 +198,7 @@ class Site:
         Like etcd's, the gateway rejects such a client while authentication is enabled, because the name applies to gRPC
         but would be ignored here.
         """
-        if start_line.path.startswith(PREFIXES) and not self._metrics_only and self._content.users_enabled:
+        if start_line.path.startswith(PREFIXES) and self._routes and self._content.users_enabled:
             return _NAMED
         return target
 

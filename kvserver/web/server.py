@@ -93,6 +93,7 @@ class WebServer:
                 max_request_bytes=config.max_request_bytes,
                 cors=config.cors,
                 host_whitelist=host_whitelist,
+                has_gateway=config.enable_grpc_gateway,
                 budget=grpc_server.budget,
                 requests=grpc_server.requests,
             )
