@@ -18,7 +18,6 @@ how-to/fence-a-database-write: explanation/sessions-and-fencing
 how-to/give-programs-users: how-to/secure-a-cluster
 how-to/hand-off-work: how-to/background-tasks
 how-to/idempotency: how-to/background-tasks
-how-to/index: index
 how-to/job-queues: how-to/background-tasks
 how-to/monitor-a-cluster: reference/alerts
 how-to/move-from-an-etcd-cluster: how-to/migrate-to-or-from-etcd
@@ -35,7 +34,6 @@ how-to/use-with-celery: how-to/migrate-from-celery
 how-to/use-with-fastapi: how-to/use-with-web-frameworks
 how-to/use-with-flask: how-to/use-with-web-frameworks
 how-to/work-through-a-queue: how-to/background-tasks
-operations: index
 reference/conventions: reference/index
 reference/flags: reference/server
 reference/integration-options: reference/integrations
@@ -262,6 +260,10 @@ how-to/use-with-fastapi#workers-outages-and-the-lifespan: how-to/use-with-web-fr
 how-to/use-with-flask#try-it: how-to/use-with-web-frameworks#flask
 how-to/use-with-web-frameworks#use-a-database: how-to/fastapi-with-a-database
 how-to/use-with-gunicorn#worker-classes: how-to/use-with-gunicorn#gevent
+index#go-to-production: operations
+index#learn-the-five-recipes: index#read-the-manual
+index#operate-the-store: operations
+index#write-an-application: how-to/index
 kvctl#change-settings-and-check-the-result: kvctl#inspect-recipes
 kvctl#find-out-what-is-failing: troubleshooting#start-with-kvctl-problems
 kvctl#once-a-day-on-one-of-several-machines: kvctl#run-a-script-once

@@ -1,11 +1,10 @@
 # The order of the pages. It stands here and not in the pages, which a git host shows as well.
 root: index
 subtrees:
-  - caption: Start here
+  # These ten pages are read in order, so none of them has pages below it.
+  - caption: The manual
     entries:
       - file: getting-started
-  - caption: Tutorials
-    entries:
       - file: tutorials/discover-services
       - file: tutorials/locks
         title: Distributed locks
@@ -14,83 +13,87 @@ subtrees:
         title: Pub/sub
       - file: tutorials/hot-configuration
         title: Hot reload
-      - file: tutorials/background-tasks
-        title: Background tasks
-      - file: tutorials/use-a-database
-        title: Use a database
-  - caption: Write an application
-    entries:
       - file: which-api
         title: Which API?
-      - file: how-to/structure-a-project
-        title: Project layout
-        entries:
-          - file: how-to/environments
-            title: Environments and variables
-      - file: how-to/use-with-web-frameworks
-        title: Web frameworks
-        entries:
-          - file: how-to/fastapi-with-a-database
-          - file: how-to/use-with-django
-            title: Django
-          - file: how-to/use-with-tornado
-          - file: how-to/use-with-gunicorn
-          - file: how-to/push-to-browsers
-            title: Push events to browsers
-          - file: how-to/channels-and-socketio
-            title: Channels and Socket.IO
-      - file: how-to/handle-batches
-      - file: how-to/publish-settings-from-git
-        title: Settings from git
-      - file: how-to/background-tasks
-        title: Tasks and cron jobs
-        entries:
-          - file: how-to/migrate-from-celery
-      - file: how-to/test-your-code
-        title: Test your code
-      - file: how-to/short-answers
-        title: Short answers
-      - file: examples/index
-      - file: etcd-client
-      - file: kvctl
-        title: kvctl and other languages
-        entries:
-          - file: how-to/use-with-other-languages
-  - caption: Go to production
-    entries:
-      - file: how-to/production-checklist
-      - file: how-to/deploy-your-application
-        title: Deploy your application
-        entries:
-          - file: how-to/shut-down-and-deploy
-      - file: how-to/change-a-running-system
-      - file: how-to/plan-a-deploy
-      - file: explanation/failures
-      - file: how-to/trace-and-monitor-services
-        title: Traces, metrics and logs
-  - caption: Operate the store
-    entries:
-      - file: troubleshooting
-        entries:
-          - file: how-to/on-call
-      - file: console
-      - file: how-to/run-without-a-server
-        title: Run on one machine
       - file: how-to/deploy-a-cluster
-        title: Run a cluster
+        title: Deploy a cluster
+      - file: how-to/production-checklist
+      - file: explanation/failures
+  # The sidebar collapses the pages below each of these four.
+  - caption: Look it up
+    entries:
+      - file: how-to/index
+        options:
+          hidden: false
+          titlesonly: true
         entries:
+          - file: tutorials/background-tasks
+            title: "Tutorial: background tasks"
+          - file: tutorials/use-a-database
+            title: "Tutorial: use a database"
+          - file: how-to/structure-a-project
+            title: Project layout
+            entries:
+              - file: how-to/environments
+                title: Environments and variables
+          - file: how-to/use-with-web-frameworks
+            title: Web frameworks
+            entries:
+              - file: how-to/fastapi-with-a-database
+              - file: how-to/use-with-django
+                title: Django
+              - file: how-to/use-with-tornado
+              - file: how-to/use-with-gunicorn
+              - file: how-to/push-to-browsers
+                title: Push events to browsers
+              - file: how-to/channels-and-socketio
+                title: Channels and Socket.IO
+          - file: how-to/handle-batches
+          - file: how-to/publish-settings-from-git
+            title: Settings from git
+          - file: how-to/background-tasks
+            title: Tasks and cron jobs
+            entries:
+              - file: how-to/migrate-from-celery
+          - file: how-to/test-your-code
+            title: Test your code
+          - file: how-to/short-answers
+            title: Short answers
+          - file: examples/index
+          - file: etcd-client
+          - file: kvctl
+            title: kvctl and other languages
+            entries:
+              - file: how-to/use-with-other-languages
+      - file: operations
+        options:
+          hidden: false
+          titlesonly: true
+        entries:
+          - file: troubleshooting
+            entries:
+              - file: how-to/on-call
+          - file: console
+          - file: how-to/deploy-your-application
+            title: Deploy your application
+            entries:
+              - file: how-to/shut-down-and-deploy
+              - file: how-to/change-a-running-system
+              - file: how-to/plan-a-deploy
+          - file: how-to/trace-and-monitor-services
+            title: Traces, metrics and logs
+          - file: how-to/run-without-a-server
+            title: Run on one machine
           - file: how-to/run-on-kubernetes
           - file: how-to/static-clusters
           - file: sizing
           - file: how-to/secure-a-cluster
           - file: reference/alerts
+          - file: how-to/back-up-and-restore
+            title: Back up and restore
           - file: how-to/cluster-membership
           - file: how-to/upgrade-a-cluster
           - file: how-to/migrate-to-or-from-etcd
-      - file: how-to/back-up-and-restore
-        title: Back up and restore
-  - caption: Look it up
-    entries:
       - file: reference/index
         entries:
           - file: reference/service
@@ -109,29 +112,31 @@ subtrees:
           - file: reference/testing
           - file: reference/timeouts
           - file: reference/errors
-          - file: reference/messages
+            entries:
+              - file: reference/messages
           - file: reference/limits
           - file: reference/permissions
           - file: reference/server
-      - file: glossary
-  - caption: Evaluate
-    entries:
-      - file: which-tool
-        title: Comparison
+          - file: explanation/guarantees
+            title: Guarantees
+            entries:
+              - file: explanation/sessions-and-fencing
+              - file: trust
+          - file: which-tool
+            title: Comparison
+            entries:
+              - file: explanation/speed
+                title: Benchmarks
+          - file: versions
+            title: Versions and platforms
+          - file: glossary
+      - file: development
+        options:
+          hidden: false
+          titlesonly: true
         entries:
-          - file: explanation/speed
-            title: Benchmarks
-      - file: explanation/guarantees
-        title: Guarantees
-        entries:
-          - file: explanation/sessions-and-fencing
-      - file: trust
-      - file: versions
-        title: Versions and platforms
-  - caption: Development and releases
-    entries:
-      - file: architecture
-      - file: contributing
-      - file: changelog
-        entries:
-          - file: earlier-releases
+          - file: architecture
+          - file: contributing
+          - file: changelog
+            entries:
+              - file: earlier-releases

@@ -6,7 +6,7 @@ import re
 import shlex
 from functools import cache
 from importlib.util import find_spec
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from pathlib import Path
 
 import pytest
@@ -24,6 +24,7 @@ LINK = re.compile(r"(?<!`)\]\(([^()\s]+)\)")
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 REDIRECTS = yaml.safe_load((ROOT / "docs" / "_redirects.yml").read_text())
+MANUAL_WORDS_MAX = 13_000
 PAGES = pytest.mark.parametrize("page", pages(), ids=lambda page: str(page.relative_to(ROOT)))
 
 
@@ -49,6 +50,21 @@ def test_every_doc_page_of_a_past_release_still_exists_or_has_a_redirect() -> No
     paths = Path(__file__).with_name("released_pages.txt").read_text().split()
     gone = [path for path in paths if not (ROOT / path).exists()]
     assert not [path for path in gone if path.removeprefix("docs/").removesuffix(".md") not in REDIRECTS]
+
+
+def test_manual_is_ten_short_pages_that_each_lead_to_the_next() -> None:
+    docs = ROOT / "docs"
+    entries = yaml.safe_load((docs / "_toc.yml").read_text())["subtrees"][0]["entries"]
+    assert not [entry for entry in entries if "entries" in entry], "the site's 'next' link would leave the manual"
+    manual = [docs / f"{entry['file']}.md" for entry in entries]
+    assert len(manual) == 10
+    assert sum(len(page.read_text().split()) for page in manual) < MANUAL_WORDS_MAX
+
+    listed = re.findall(r"(?m)^\| \d+ \| \[.*?\]\((.*?)\)", (docs / "index.md").read_text())
+    assert [docs / link for link in listed] == manual
+    for page, following in pairwise(manual):
+        [link] = re.findall(r"Continue with (?:the )?\[.*?\]\((.*?)\)", page.read_text())
+        assert (page.parent / link).resolve() == following
 
 
 def test_every_docs_redirect_leads_from_a_removed_location_to_an_existing_one() -> None:

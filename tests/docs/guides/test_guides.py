@@ -39,7 +39,9 @@ NOT_RUN = {
     "deploy-your-application#run-the-application-with-docker-compose",
     "deploy-your-application#run-the-application-on-kubernetes",
     "run-on-kubernetes",  # it pushes the image to a registry
-    "run-without-a-server#rehearse-the-move-on-one-machine",  # it leaves three servers running on fixed ports
+    # These leave three servers running on fixed ports.
+    "deploy-a-cluster#rehearse-on-one-machine",
+    "run-without-a-server#rehearse-the-move-on-one-machine",
     # These need the reader's application. The tests of kvctl run the same commands on their own.
     "secure-a-cluster#give-a-service-its-own-role",
     "publish-settings-from-git#detect-drift-in-one-document",
@@ -158,6 +160,18 @@ def test_documented_join_token_deployment_can_be_secured_backed_up_and_restored(
     node1.run("kvctl put greeting spoiled")
     reader.follow("back-up-and-restore#restore-a-backup")
     assert node1.run("kvctl get greeting") == "greeting\nhello\n"
+
+
+@long
+def test_manuals_steps_give_an_application_a_role_that_allows_only_its_own_keys(reader: Reader) -> None:
+    desk = reader.desk
+    reader.follow("deploy-a-cluster#deploy-with-systemd")
+    desk.write("/root/shop.py", "from recipes.sync import Service\nsvc = Service('shop')\n")
+    reader.follow("deploy-a-cluster#connect-your-application")
+    reader.follow("deploy-a-cluster#save-a-backup")
+    reader.site["node1"].run("kvctl snapshot status backup.db; ls authorities/*; systemctl stop kvserver")
+    desk.until("kvctl put sold/pen 1; kvctl topics publish orders pen-1")
+    assert "permission denied" in desk.attempt("kvctl put greeting hello").stdout
 
 
 @long

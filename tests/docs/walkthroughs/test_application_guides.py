@@ -8,6 +8,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+from docs._ext.labelled_blocks import LABELLED
 from tests.docs.pages import CODE, ROOT
 from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough, follow, with_free_ports
 from tests.examples.project import copy_project
@@ -35,8 +36,15 @@ def test_guide_to_fastapi_with_a_database(tmp_path: Path) -> None:
     follow("how-to/fastapi-with-a-database.md", tmp_path)
 
 
+def test_web_application_with_all_five_recipes(tmp_path: Path) -> None:
+    discovery = (ROOT / "docs/tutorials/discover-services.md").read_text()
+    payments = next(block["code"] for block in LABELLED.finditer(discovery) if block["label"] == "payments.py")
+    (tmp_path / "payments.py").write_text(payments)
+    follow("which-api.md", tmp_path)
+
+
 def test_strict_mypy_rejects_exactly_the_marked_lines_of_the_typing_sample(tmp_path: Path) -> None:
-    [(_, sample)] = CODE.findall((ROOT / "docs/which-api.md").read_text())
+    _, sample = CODE.findall((ROOT / "docs/which-api.md").read_text())[-1]
     (tmp_path / "sample.py").write_text(sample)
     # In the repository, mypy reuses what `make lint` has cached about the libraries.
     command = [sys.executable, "-m", "mypy", "--strict", tmp_path / "sample.py"]
