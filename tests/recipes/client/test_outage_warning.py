@@ -1,4 +1,4 @@
-"""A client warns once in each outage, after ten seconds of failed attempts to connect."""
+"""A client warns once in each outage, after ten seconds of failed attempts to connect or to find a leader."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from recipes import Client, Service, UnavailableError
+from recipes import AcquireUnavailableError, Client, Lock, Service, UnavailableError
 from recipes.client.transport import channel, outage_warning
 from recipes.client.transport.connection_pool import Pool
 from recipes.client.transport.embedded import EmbeddedDialer
-from recipes.testing import EmbeddedNode, FaultProxy
+from recipes.testing import EmbeddedCluster, EmbeddedNode, FaultProxy
 from tests.recipes.timeouts import why_unavailable
 from tests.support.processes import free_port
 from tests.support.virtual_time import in_virtual_time
@@ -119,3 +119,23 @@ def test_service_warns_once_for_all_event_loops(monkeypatch: pytest.MonkeyPatch,
         asyncio.run(why_unavailable(svc.client))
     (warning,) = warnings()
     assert endpoint in warning
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio
+async def test_lock_reports_a_lost_majority_and_is_acquired_when_it_returns(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with EmbeddedCluster() as cluster, cluster.client(timeout=SECONDS_MAX) as kv:
+        await kv.get("connect")
+        monkeypatch.setattr(outage_warning, "OUTAGE_SECONDS", 0.5)
+        first, second = await asyncio.to_thread(cluster.followers)
+        first.kill()
+        second.kill()
+        waiting = asyncio.create_task(Lock(kv, "x").acquire())
+        await eventually(lambda: "a majority of its members must run" in caplog.text)
+        with pytest.raises(AcquireUnavailableError, match=r"did not respond in time.*no leader"):
+            await Lock(kv, "y").acquire(timeout=0.1)
+
+        await asyncio.to_thread(first.start)
+        assert await waiting
