@@ -52,6 +52,9 @@ class HeldLocks(BlockingProxy):
     def guards(self) -> list[Compare]:
         """Return conditions for a txn's ``when`` that are true only while all the locks are held.
 
+        There is one condition for each lock, and by default a server accepts at most 128 in a txn (``--max-txn-ops``).
+        With more locks than that, pass ``held[name].guard()`` for those that protect the txn's keys.
+
         ::
 
             kv.txn(when=held.guards(), then=[Put("result", "...")])

@@ -25,16 +25,19 @@ from recipes.locks.contender import Contender
 from tests.recipes.locks.harness import (
     CLIENT_TIMEOUT,
     TTL,
+    Fault,
     Harness,
     before,
     delivered,
     denied,
+    lost_request,
     lost_response,
     raising,
     result,
     unavailable,
 )
 from tests.recipes.timeouts import short_timeout
+from tests.recipes.unreliable import Deliver
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
@@ -92,6 +95,24 @@ async def test_steps_of_an_acquisition_share_one_deadline(
     assert limits == pytest.approx([seconds, seconds - 10, seconds - 20])
 
 
+@pytest.mark.parametrize("timeout", [None, 50])
+async def test_names_share_the_callers_timeout_but_not_the_clients(
+    harness: Harness, clock: Clock, monkeypatch: pytest.MonkeyPatch, timeout: float | None
+) -> None:
+    limits = []
+    enter = Contender.enter
+
+    async def noted_enter(place: Contender, seconds: float) -> bool:
+        limits.append(seconds)
+        await clock.advance(10)
+        return await enter(place, seconds)
+
+    monkeypatch.setattr(Contender, "enter", noted_enter)
+    await MultiLock(harness.kv, ["x", "y", "z"], session=harness.session).acquire(timeout=timeout)
+    shared = [seconds + cancellation.CLEANUP_SECONDS for seconds in (50, 40, 30)]
+    assert limits == pytest.approx(shared if timeout else [CLIENT_TIMEOUT] * 3)
+
+
 async def test_acquire_that_fails_at_its_deadline_does_not_wait_for_the_cleanup(
     harness: Harness, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,6 +158,74 @@ async def test_release_with_little_time_left_still_sends_its_delete(harness: Har
     with short_timeout(harness.kv, 0.5):
         assert await lock.release()
     assert (harness.requests[-1], harness.timeouts[-1]) == ("delete", 0.5)
+
+
+# many names
+
+MANY_NAMES = [f"rows/{row:02}" for row in range(30)]
+
+
+@pytest.fixture
+def in_batches(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> Fault:
+    """A network that delivers deletes only when 15 of them are in flight, and fails the test if more are."""
+    monkeypatch.setattr(acquisition, "CONCURRENT_KEYS_MAX", 15)
+    batch = asyncio.Barrier(15)
+    in_flight = asyncio.Semaphore(15)
+
+    async def fault(deliver: Deliver) -> bytes:
+        if not harness.requests[-1].endswith("delete"):
+            return await deliver()
+        assert not in_flight.locked()
+        async with in_flight, batch:
+            return await deliver()
+
+    return fault
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["own session", "shared session"])
+@pytest.mark.parametrize("is_lost", [False, True], ids=["held", "one name lost"])
+async def test_many_names_are_released_concurrently(
+    harness: Harness, in_batches: Fault, is_shared: bool, is_lost: bool
+) -> None:
+    locks = MultiLock(harness.kv, MANY_NAMES, ttl=TTL, session=harness.session if is_shared else None)
+    held = await locks.acquire()
+    if is_lost:
+        await harness.delete(held["rows/20"].key)
+    harness.script(then=in_batches)
+    assert await result(locks.release()) is not is_lost
+    assert await harness.own_keys() == []
+
+
+async def test_release_of_many_names_survives_lost_requests_and_responses(harness: Harness) -> None:
+    locks = MultiLock(harness.kv, MANY_NAMES, session=harness.session)
+    await locks.acquire()
+    harness.script(delivered, lost_response, unavailable, lost_request)
+    assert await result(locks.release())
+    assert await harness.own_keys() == []
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["timeout", "cancellation"])
+async def test_failed_wait_for_the_last_of_many_names_leaves_no_key(
+    harness: Harness, in_batches: Fault, is_cancelled: bool
+) -> None:
+    await harness.competitor(MANY_NAMES[-1])
+    task = await harness.waiting(MultiLock(harness.kv, MANY_NAMES, session=harness.session).acquire(timeout=TTL))
+    harness.script(then=in_batches)
+    if is_cancelled:
+        task.cancel()
+    else:
+        harness.time_out()
+    with pytest.raises(asyncio.CancelledError if is_cancelled else AcquireTimeoutError):
+        await result(task)
+    await harness.cleaned_up()
+    assert await harness.own_keys() == []
+
+
+async def test_outage_after_some_names_fails_the_acquire_after_the_client_timeout(harness: Harness) -> None:
+    locks = MultiLock(harness.kv, MANY_NAMES, ttl=TTL)
+    harness.script_at(20, unavailable, then=unavailable)
+    with short_timeout(harness.kv, 0.2), pytest.raises(UnavailableError):
+        await result(locks.acquire())
 
 
 # spare leases
