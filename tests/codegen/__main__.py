@@ -18,6 +18,8 @@ an async handler               a plain function                         ``as_han
 an inline callback             the same                                 ``as_inline``
 =============================  =======================================  ==========================================
 
+The blocking ``Service`` is written by hand, and only its methods' docstrings are generated.
+
 A test checks that the committed files match this program's output.
 """
 
@@ -32,6 +34,7 @@ from pathlib import Path
 import recipes
 from recipes._base.moved_modules import MOVED
 from tests.codegen.proxies import GENERATED, ModuleWriter
+from tests.codegen.service_docstrings import with_docstrings
 from tests.codegen.sources import ROOT, Name, definition, needs_proxy, offered, twin_module
 
 TARGET = ROOT / "recipes" / "sync"
@@ -55,6 +58,7 @@ def write_all() -> dict[str, str]:
     texts.update({path_of(package) + "/__init__.py": write_package(package) for package in packages})
     texts["proxy_table.py"] = write_table(known)
     texts["__init__.py"] = write_init(known)
+    texts["service.py"] = with_docstrings((TARGET / "service.py").read_text())
     return texts
 
 

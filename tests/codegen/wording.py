@@ -33,6 +33,11 @@ def documentation(node: Function | ast.ClassDef, depth: int) -> str:
     text = ast.get_docstring(node) or ""
     for pattern, replacement in _BLOCKING:
         text = re.sub(pattern, replacement, text)
+    return docstring_literal(text, depth)
+
+
+def docstring_literal(text: str, depth: int) -> str:
+    """Return the source lines of a docstring at an indentation level."""
     if not text:
         return ""
     indent = "    " * depth
