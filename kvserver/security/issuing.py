@@ -80,15 +80,20 @@ class Authority:
         """Load a CA from a PEM certificate and key; ``names`` are the file names for error messages.
 
         Raises:
-            StartupError: the data is invalid, or the key does not match.
+            StartupError: the data is invalid, or the key does not match or is not an ECDSA key.
         """
         try:
             loaded = x509.load_pem_x509_certificate(certificate)
             secret = serialization.load_pem_private_key(key, password=None)
         except (ValueError, TypeError) as error:
             raise StartupError(f"{names[0]} and {names[1]} are not a CA certificate and key: {error}") from error
-        if not isinstance(secret, ec.EllipticCurvePrivateKey) or secret.public_key() != loaded.public_key():
+        if secret.public_key() != loaded.public_key():
             raise StartupError(f"{names[1]} is not the key of {names[0]}")
+        if not isinstance(secret, ec.EllipticCurvePrivateKey):
+            raise StartupError(
+                f"{names[1]} is not an ECDSA key, and kvserver signs certificates with no other kind: create new CAs "
+                "with 'kvserver cert init DIR', or issue the certificates with this CA's own tools"
+            )
         return cls(loaded, secret)
 
     def issue(self, name: str, hosts: Sequence[str], *, is_server: bool, days: int, names_user: bool = True) -> Issued:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 from pathlib import Path
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from kvserver.commands.cert import main
 from kvserver.config import Config
@@ -131,6 +134,27 @@ def test_cert_command_explains_usage_errors(tmp_path: Path, capsys: pytest.Captu
         said = capsys.readouterr().err
         assert code == bool(message), (step, rest, said)
         assert not message or any(part in said for part in message.split("|")), said
+
+
+def test_cert_command_tells_a_matching_rsa_key_from_a_wrong_key(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["init", str(tmp_path)]) == 0
+    key = rsa.generate_private_key(65537, 2048)
+    pem = serialization.Encoding.PEM
+    secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    (tmp_path / "clients-ca.key").write_bytes(secret)
+    assert main(["client", str(tmp_path), "ada"]) != 0
+    assert "clients-ca.key is not the key of" in capsys.readouterr().err
+
+    ca = x509.load_pem_x509_certificate((tmp_path / "clients-ca.crt").read_bytes())
+    dates = ca.not_valid_before_utc, ca.not_valid_after_utc
+    matching = x509.CertificateBuilder(ca.subject, ca.subject, key.public_key(), 1, *dates).sign(key, hashes.SHA256())
+    (tmp_path / "clients-ca.crt").write_bytes(matching.public_bytes(pem))
+    assert main(["client", str(tmp_path), "ada"]) != 0
+    advice = re.search(r"clients-ca.key is not an ECDSA key.*'kvserver cert (\w+) DIR'", capsys.readouterr().err)
+    assert main([advice[1], str(tmp_path / "new")]) == 0
+    assert main(["client", str(tmp_path / "new"), "ada"]) == 0
 
 
 def test_cert_dir_sets_all_tls_flags(tmp_path: Path) -> None:
