@@ -175,6 +175,74 @@ async def test_invalid_url_is_rejected_without_its_password(url: str) -> None:
     assert "hunter" not in str(raised.value)
 
 
+@both_apis
+async def test_query_string_is_sent_but_never_shown(api: Any, svc: Any, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    requests = []
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        requests.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(b"HTTP/1.1 %d Status\r\nContent-Length: 0\r\n\r\n" % (503 if len(requests) == 1 else 200))
+        writer.close()
+
+    async with await asyncio.start_server(respond, "127.0.0.1") as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/health?token=hunter2"
+        async with registered(api, svc, url, 30) as registration:
+            await eventually(lambda: registration.healthy)
+    assert requests[0].startswith(b"GET /health?token=hunter2 ")
+    assert "/health?<secret> failed: HTTP 503" in caplog.text
+    assert "hunter" not in caplog.text
+
+
+@both_apis
+async def test_query_string_in_the_exception_of_a_check_is_not_shown(
+    api: Any, svc: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    def check() -> bool:
+        raise OSError("401 for url 'http://db/ping?token=hunter2'")
+
+    async with registered(api, svc, check, 30):
+        await eventually(lambda: causes(svc))
+        assert causes(svc) == "health check failed: OSError: 401 for url 'http://db/ping?<secret>'"
+    assert "hunter2" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        "health?hunter2",
+        "health?key=Bearer hunter2",
+        "ftp://hunter2@localhost/",
+        "ftp://hunter2:@localhost/",
+        "ftp://ops:hunter?hunter@localhost/",
+        "ftp://ops:hunter@localhost/?user=ann@example.com&token=hunter2",
+    ],
+)
+async def test_invalid_check_is_rejected_without_its_token(check: str) -> None:
+    with pytest.raises(ValueError, match="<secret>") as raised:
+        recipes.Service("web").register(port=80, check=check)
+    assert "hunter" not in str(raised.value)
+
+
+@pytest.mark.parametrize("package", [recipes, sync])
+@pytest.mark.parametrize("address", ["myhost", "myhost:", "http://myhost/app", "::1", "[::1]"])
+async def test_address_without_a_port_is_rejected_only_for_the_tcp_check(package: Any, address: str) -> None:
+    with pytest.raises(ValueError, match=r"has no port .* write it as HOST:PORT\. .* use a Group"):
+        package.Service("web").register(address=address)
+    package.Service("web").register(address=address, check=None)
+
+
+async def test_advice_for_an_address_without_a_port_works(node: EmbeddedNode, kv: recipes.Client) -> None:
+    registry = recipes.Registry(kv)
+    with pytest.raises(ValueError, match="has no port"):
+        registry.register("web", node.endpoint.partition(":")[0], check="tcp")
+    async with registry.register("web", node.endpoint, check="tcp") as registration:
+        await eventually(lambda: registration.healthy)
+    workers = recipes.Group(kv, "workers")
+    async with workers.join("myhost"), workers.view() as view:
+        assert [member.id for member in view.members] == ["myhost"]
+
+
 @asynccontextmanager
 async def virtual_hosts(tls: ssl.SSLContext | None = None, **statuses: int) -> AsyncIterator[tuple[str, list[str]]]:
     """Serve one status for the host ``web``, and one for the ``address``; 0 closes the connection.

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from functools import partial
 
 from recipes._base.loggers import get_logger
-from recipes._base.url_passwords import hide_url_passwords
 from recipes._tools.ctl.core.exit_codes import bad_args
 from recipes._tools.ctl.process.supervisor import ProgramSupervisor
 from recipes._tools.ctl.process.system import through_shell
-from recipes.discovery.network_check import NetworkCheck, Probe
+from recipes.discovery.network_check import NetworkCheck, Probe, shown_target
+from recipes.discovery.own_address import lacks_port
 
 logger = get_logger("recipes.ctl.sidecar.checks")
 
@@ -39,7 +39,9 @@ def external_check(
     try:
         return NetworkCheck(text, address, seconds, "--check", logger)
     except ValueError as error:
-        raise bad_args(f"--check {hide_url_passwords(text)}: {error}, or a command") from None
+        if text.lower() == "tcp" and lacks_port(address):
+            raise bad_args(f"--address {shown_target(address)} has no port for --check tcp: add --port") from None
+        raise bad_args(f"--check {shown_target(text)}: {error}, or a command") from None
 
 
 async def _run(programs: ProgramSupervisor, line: str, environ: Mapping[str, str]) -> str:

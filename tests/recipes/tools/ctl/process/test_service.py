@@ -192,7 +192,8 @@ async def test_kvctl_register_deregisters_a_service_whose_health_check_command_h
         ("run web --port=1 --check=localhost:1/health -- true", 128, "expected http://"),
         ("run web --port=1 --check-failures=0 -- true", 128, "check_failures"),
         ("run web --port=1 --stop-signal=KILL -- true", 128, "expected one of TERM"),
-        ("register web --address=a --check=tcp", 128, "tcp://HOST:PORT"),
+        ("register web --address=a --check=tcp", 128, "--address a has no port for --check tcp: add --port"),
+        ("register web --port=1 --check=ftp://a/?token=t", 128, "--check ftp://a/?<secret>: expected"),
         ("register web --port=1 --meta=a", 128, "name=value"),
     ],
 )
