@@ -5,6 +5,7 @@ the state machine: ``receive`` turns it into output and the ``fault`` attribute.
 * :class:`StreamFaultError`: the peer violated the protocol on one stream, which is reset; the connection survives.
 * :class:`UsageError`: the local caller misused a closed or finished stream.
 * :class:`GrpcError`: a client call failed, which need not be a protocol error.
+* :class:`ClosedAfterHandshakeError`: the server completed the TLS handshake, and then did not accept the connection.
 """
 
 from __future__ import annotations
@@ -58,3 +59,10 @@ class GrpcError(WireError):
         self.code = code
         self.message = message
         self.sent = sent
+
+
+class ClosedAfterHandshakeError(ConnectionError):
+    """The server speaks TLS, but closed the connection before its HTTP/2 preface.
+
+    kvserver and etcd check revocation lists and allowed names after the handshake, so no TLS alert gives the reason.
+    """

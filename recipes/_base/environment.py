@@ -105,6 +105,8 @@ def _is_address(endpoint: str) -> bool:
 
 def _without_passwords(pieces: list[str]) -> list[str]:
     """Hide the passwords in a split endpoint list, and rejoin a login that was split at a comma or a space."""
+    import re
+
     endpoints, remaining = [], list(pieces)
     while remaining:
         endpoint = remaining.pop(0)
@@ -112,6 +114,9 @@ def _without_passwords(pieces: list[str]) -> list[str]:
             while "@" not in endpoint and any("@" in piece for piece in remaining):
                 endpoint += remaining.pop(0)
             endpoint = _hide_passwords(endpoint)
+        elif "@" in endpoint and not endpoint.startswith(_UNIX_SCHEMES):
+            # "http://ada:123/abc@a:1" is a valid address, whose path is ignored. But that may be part of a password.
+            endpoint = re.sub(r"^((?:\w+://)?+[^/]*/).*@", r"\1<secret>@", endpoint)
         endpoints.append(endpoint)
     return endpoints
 
@@ -121,11 +126,15 @@ def _hide_passwords(text: str) -> str:
 
     >>> _hide_passwords("http://ada:p@ss,1@a:1,http://b:2"), _hide_passwords("ada:pass@a:1")
     ('http://ada:<secret>@a:1,http://b:2', 'ada:<secret>@a:1')
+    >>> _hide_passwords("https://token@a:1")
+    'https://<secret>@a:1'
     """
     import re
 
-    # A password extends from the first colon after the scheme to the last "@" before the next URL.
     urls = re.split(r"(?=[,\s]https?://)", text)
+    # A login without a colon may be a token.
+    urls = [re.sub(r"^([,\s]*+(?!unixs?://)(?:\w+://)?+)[^:]+@", r"\1<secret>@", url) for url in urls]
+    # A password extends from the first colon after the scheme to the last "@" before the next URL.
     return "".join(re.sub(r"(?s)^([,\s]*+(?:\w+://|embedded:)?+[^:]*):.*@", r"\1:<secret>@", url) for url in urls)
 
 

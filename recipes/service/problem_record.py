@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 import orjson
 
+from kvserver.errors import Code
 from recipes._base.arguments import unique_owner
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
@@ -139,9 +140,12 @@ async def keep_stored(client: Client, service: str, ttl: int | timedelta, proble
 
 
 def _writer(client: Client, service: str) -> RecordWriter:
-    def log_denied(_: ClientError) -> None:
+    def log_denied(error: ClientError) -> None:
         # Not a warning: the problem was one.
-        logger.info("service %s: kvctl cannot show its problems; run: %s", service, grant_command(client, service))
+        if error.code == Code.PERMISSION_DENIED:
+            logger.info("service %s: kvctl cannot show its problems; run: %s", service, grant_command(client, service))
+        else:
+            logger.info("service %s: kvctl cannot show its problems: %s", service, error)
 
     return RecordWriter(client, logger, f"service {service}: the problem record", log_denied)
 

@@ -18,7 +18,9 @@ from collections.abc import Callable, Iterable, Sequence
 import orjson
 
 from kvserver import __version__
+from kvserver.errors import Code
 from recipes._base.arguments import unique_owner
+from recipes._base.error_classification import LOGIN_FAILED_TEXT
 from recipes._base.kvctl_command import kvctl_command
 from recipes._base.loggers import get_logger
 from recipes._core.leases.record_writer import RecordWriter
@@ -158,9 +160,13 @@ class WorkerRecord:
                 deletes.append(Txn(when=[Version(records, prefix=True) == 0], then=[Delete(stored.raw_key)]))
         return deletes
 
-    def _warn_denied(self, _: ClientError) -> None:
-        logger.warning(
-            "service %s: this process is not listed as a worker, but its handlers run; to list it, run: %s",
-            self._service,
-            grant_command(self._client, self._service),
-        )
+    def _warn_denied(self, error: ClientError) -> None:
+        if error.code == Code.PERMISSION_DENIED:
+            logger.warning(
+                "service %s: this process is not listed as a worker, but its handlers run; to list it, run: %s",
+                self._service,
+                grant_command(self._client, self._service),
+            )
+            return
+        advice = "; restart it with the current password" if error.message == LOGIN_FAILED_TEXT else ""
+        logger.warning("service %s: this process is not listed as a worker: %s%s", self._service, error, advice)

@@ -29,6 +29,7 @@ from kvserver.system.lookups import LookupTimeoutError
 from kvserver.system.tcp import FailedAddresses
 from kvserver.wire.client import GrpcConnection, GrpcError
 from kvserver.wire.client_connection import Completion
+from kvserver.wire.errors import ClosedAfterHandshakeError
 from kvserver.wire.limits import WireLimits
 from recipes._base.environment import DEFAULT_ENDPOINT, EMBEDDED_HINT
 from recipes._base.loggers import get_logger
@@ -234,7 +235,8 @@ class Pool:
             has_timed_out = server is None and set(causes) == {TimeoutError}
             self._rounds_timed_out = self._rounds_timed_out + 1 if has_timed_out else 0
         if server is None:
-            hint = "" if any(issubclass(cause, ssl.SSLError | LookupTimeoutError) for cause in causes) else self._hint()
+            explained = (ssl.SSLError, ClosedAfterHandshakeError, LookupTimeoutError)
+            hint = "" if any(issubclass(cause, explained) for cause in causes) else self._hint()
             raise UnavailableError(f"no server reached: {', '.join(reasons) or 'no other endpoint'}{hint}")
         return server
 

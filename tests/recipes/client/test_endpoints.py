@@ -65,9 +65,29 @@ def test_path_of_an_endpoint_may_contain_an_at_sign(text: str) -> None:
     assert "@" in str(endpoint)
 
 
-@pytest.mark.parametrize("valid", ["b:2", "b", "[::1]", "https://[::1]:2", "http://b:2/c@d", "unix:///run/a:b@c"])
+@pytest.mark.parametrize("valid", ["b:2", "b", "[::1]", "https://[::1]:2", "unix:///run/a:b@c"])
 def test_list_of_kvctl_keeps_a_valid_endpoint_beside_one_with_a_login(valid: str) -> None:
     assert split_endpoints(f"{valid},http://ada:xyz@a:1") == [valid, "http://ada:<secret>@a:1"]
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("http://b:2/xyz@d", ["http://b:2/<secret>@d"]),
+        ("ada:123/xyz@xyz/xyz@a:1", ["ada:123/<secret>@a:1"]),
+        ("http://ada:123,xyz@a:1", ["http://ada:123", "<secret>@a:1"]),
+        ("b:2,https://xyz@a:1", ["b:2", "https://<secret>@a:1"]),
+    ],
+)
+def test_list_of_kvctl_hides_what_may_be_a_token_or_the_rest_of_a_password(text: str, shown: list[str]) -> None:
+    assert split_endpoints(text) == shown
+
+
+@pytest.mark.parametrize("text", ["https://xyz@a:1", "xyz@a", "https://xyz/xyz@a:1"])
+def test_endpoint_with_a_token_is_rejected_without_showing_it(text: str) -> None:
+    with pytest.raises(ValueError, match=r"<secret>@a.*KVCTL_USER") as raised:
+        Client(text)
+    assert "xyz" not in str(raised.value)
 
 
 @pytest.mark.parametrize("text", ["http://ada:xyz@a:1", "ada:xyz,xyz@a:1", "http://ada:xyz/xyz@a,http://ada:xyz@b"])

@@ -176,8 +176,11 @@ def tls_context(flags: FlagSet, whose: str = "") -> ssl.SSLContext | None:
     has_tls_flags = cert or key or cacert or skips_verify
     if not has_tls_flags and flags.on(f"{whose}insecure-transport"):
         return None
-    from recipes.client.transport.tls import ReloadingContext, offer_http2
+    from recipes.client.transport.tls import PEM_INSTEAD_OF_PATH, ReloadingContext, is_pem, offer_http2
 
+    for name, path in (("cert", cert), ("key", key), ("cacert", cacert)):
+        if is_pem(path):
+            raise bad_args(f"--{whose}{name} or its environment variable {PEM_INSTEAD_OF_PATH}")
     if bool(cert) != bool(key):
         raise bad_args(f"KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")
     passphrases: list[str | bytes] = []

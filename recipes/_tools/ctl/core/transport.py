@@ -319,7 +319,12 @@ class SocketConnection:
     def _await_acceptance(self) -> None:
         """Wait for the server's first bytes: in TLS 1.3, the client certificate is verified after the handshake."""
         self.flush()
-        data = self.socket.recv(READ_BYTES)
+        try:
+            data = self.socket.recv(READ_BYTES)
+        except ConnectionResetError:  # The server has closed the connection without reading the client's preface.
+            if not self.target.secure:
+                raise
+            data = b""
         if not data and not self.target.secure:
             raise OSError("connection closed")
         if not data:

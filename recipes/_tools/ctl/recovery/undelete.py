@@ -19,7 +19,7 @@ from recipes._tools.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_arg
 from recipes._tools.ctl.core.invocation import Invocation
 from recipes._tools.ctl.core.past_time import parse_past_time
 from recipes._tools.ctl.core.progress import ProgressLine
-from recipes._tools.ctl.core.settings import credentials_of
+from recipes._tools.ctl.core.settings import credentials_of, endpoints_of
 from recipes._tools.ctl.recovery.keydiff import key_lines, key_name
 from recipes._tools.inventory.secret_mask import SecretMask
 from recipes._tools.operations.undelete.lost_keys import Loss, losses_backwards, newest_revision, read_losses
@@ -94,7 +94,7 @@ def _connection_flags(invocation: Invocation) -> list[str]:
     """Return the connection flags from the command line, without the password. Call before reading the environment."""
     flags = invocation.flags
     values = {
-        "endpoints": ",".join(flags.texts("endpoints")),
+        "endpoints": ",".join(endpoints_of(flags)),
         "user": flags.text("user").partition(":")[0],
         **{name: flags.text(name) for name in ("cacert", "cert", "key")},
     }
