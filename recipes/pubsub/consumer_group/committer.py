@@ -26,7 +26,7 @@ from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry, is_outage
 from recipes.client.server_clock import servers_now
-from recipes.client.txn import Delete, Get, ModRevision, Put
+from recipes.client.txn import Delete, Get, ModRevision, Operation, Put, Txn
 from recipes.client.types import KeyValue, TxnResult
 from recipes.errors import ClientError, CompactedError
 from recipes.primitives.partitioner.partitioner import Partition
@@ -72,6 +72,9 @@ class Committer:
     Attributes:
         revision: The mod revision of the shard's progress record, or 0 if the record does not exist.
         revived_deleted_at: The revision of the last commit that deleted a retried dead letter.
+        deleted_skips: The ids of the messages whose skip requests the last commit deleted.
+        skips_checked_at: The revision at which those requests were found to be completed. A newer request for the same
+            message was not deleted.
         is_dirty: Whether the backlog has changed since the last commit began. The shard sets it.
         long_calls: The handler calls that have been running for a long time, oldest first. The shard updates the list.
     """
@@ -88,6 +91,8 @@ class Committer:
     ) -> None:
         self.revision = revision
         self.revived_deleted_at = 0
+        self.deleted_skips: list[str] = []
+        self.skips_checked_at = 0
         self.is_dirty = False
         self.long_calls: list[LongCall] = []
         self._client = client
@@ -101,6 +106,7 @@ class Committer:
         self._letters: list[Put] = []
         self._pending: list[PendingLetter] = []
         self._ended: list[Message] = []
+        self._finished_skips: list[str] = []
         self._skips: list[str] = []
         self._waiters: list[asyncio.Future[None]] = []
         self._batch_until = 0.0
@@ -114,6 +120,11 @@ class Committer:
         if self.is_dirty:
             return self._batch_until
         return self._resume_at if self._backlog.postponed else math.inf
+
+    @property
+    def ending_ids(self) -> set[str]:
+        """The ids of the messages whose revived copies or skip requests the commit in flight deletes."""
+        return {*self._skips, *(message.id for message in self._ended)}
 
     def committed(self) -> asyncio.Future[None]:
         """Return a future that completes when the outcomes of all messages handled so far are committed."""
@@ -139,7 +150,7 @@ class Committer:
         if not releases and loop.time() >= self._resume_at:
             backlog.resume(1)
         self._add_ends()
-        self._skips = backlog.finished_skips()[:SKIPS_MAX]
+        self._finished_skips = backlog.finished_skips()
         waiters: list[asyncio.Future[None]] = []
         # If some writes did not fit into this txn, the waiters have to wait for the next txn too.
         if not backlog.has_more:
@@ -217,6 +228,8 @@ class Committer:
                 extra={**self._fields, "message_id": message.id, "attempt": dead.tries},
             )
         self._backlog.forget_skips(self._skips)
+        self.deleted_skips = self._skips
+        self._skips = []
         # Dead letters are postponed while the store is full. If this commit wrote dead letters, the store has room
         # again, so queue two postponed letters for every letter that was written.
         self._backlog.resume(2 * len(self._pending))
@@ -283,34 +296,44 @@ class Committer:
         self._letters.clear()
         self._pending.clear()
 
-    async def _skips_to_delete(self) -> list[str]:
-        """Return the completed skip requests, except those whose message still waits as a retried dead letter.
+    async def _skips_to_delete(self) -> tuple[list[str], int]:
+        """Return up to :data:`SKIPS_MAX` completed skip requests, and the revision at which they were checked.
 
-        The shard learns of skip requests and of retried dead letters through separate watches. A request can therefore
-        look completed only because its message has not been read yet, so this asks the store.
+        The shard learns of skip requests and of retried dead letters through separate watches, and reads the letters in
+        pages. A request can therefore look completed only because its message has not been read yet, so this asks the
+        store.
         """
-        self._partition.check()
-        try:
-            revived = await self._dead_letters.find_revived(self._skips)
-        except ClientError as error:
-            if error.code != Code.PERMISSION_DENIED:
-                raise
-            # The client's role cannot read retried dead letters, so this member will never deliver one. The shard
-            # already reports the missing permission as a problem.
-            return self._skips
         ended = {(message.id, message.offset) for message in self._ended}
-        waiting = {message.id for message in revived if (message.id, message.offset) not in ended}
-        return [message_id for message_id in self._skips if message_id not in waiting]
+        for start in range(0, len(self._finished_skips), SKIPS_MAX):
+            candidates = self._finished_skips[start : start + SKIPS_MAX]
+            self._partition.check()
+            try:
+                revived, revision = await self._dead_letters.find_revived(candidates)
+            except ClientError as error:
+                if error.code != Code.PERMISSION_DENIED:
+                    raise
+                # The client's role cannot read retried dead letters, so this member will never deliver one. The shard
+                # already reports the missing permission as a problem.
+                return candidates, (await self._client.range(self._key, count_only=True)).revision
+            waiting = {message.id for message in revived if (message.id, message.offset) not in ended}
+            if completed := [message_id for message_id in candidates if message_id not in waiting]:
+                return completed, revision
+        return [], 0
+
+    def _skip_deletion(self, message_id: str) -> Txn:
+        """Return the deletion of a skip request, unless an operator has written it again since it was checked."""
+        key = self._keys.skips(self._group) + message_id
+        return Txn([ModRevision(key) < self.skips_checked_at + 1], [Delete(key)])
 
     async def _replace(self, record: bytes) -> KeyValue | None:
         """Write the shard's record. Return the topic's floor key, which says how far retention has deleted messages."""
         keys = self._keys
         retry = Retry(logger, self._key, on=is_outage, extra=self._fields)
         letters = self._dead_letters
-        if self._skips:
-            self._skips = await retry.call(self._skips_to_delete)
-        ends = [letters.ending(message) for message in self._ended]
-        ends += [Delete(keys.skips(self._group) + message_id) for message_id in self._skips]
+        self._skips = []
+        if self._finished_skips:
+            self._skips, self.skips_checked_at = await retry.call(self._skips_to_delete)
+        ends: list[Operation] = [*map(letters.ending, self._ended), *map(self._skip_deletion, self._skips)]
 
         def commit(lasting: Sequence[Put]) -> Awaitable[TxnResult]:
             return self._client.txn(

@@ -7,7 +7,7 @@ the txn that writes the message's dead letter.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from recipes._base.loggers import get_logger
 from recipes._core.mirror.prefix_mirror import Change, Mirror
@@ -38,6 +38,8 @@ class Controls:
         self._pause_key = client.namespace + to_bytes(keys.pause(group))
         self._skips_prefix = client.namespace + to_bytes(keys.skips(group))
         self._on_change = on_change
+        self._deleted_skips: dict[bytes, int] = {}
+        """By key, the revision up to which this member has deleted skip requests that the mirror may still show."""
         self._mirror = Mirror(
             client,
             to_bytes(keys.controls(group)),
@@ -56,18 +58,30 @@ class Controls:
             await self._mirror.close()
 
     def _changed(self, _: list[Change]) -> None:
-        is_paused = self._pause_key in self._mirror.state
+        state = self._mirror.state
+        is_paused = self._pause_key in state
         if is_paused != self.is_paused:
             logger.info("%s is %s", self._subject, "paused" if is_paused else "resumed")
         self.is_paused = is_paused
+        self._deleted_skips = {key: revision for key, revision in self._deleted_skips.items() if key in state}
         self.loaded.set()
         self._on_change()
+
+    def forget_skips(self, message_ids: Iterable[str], revision: int) -> None:
+        """Ignore the requests to skip these messages that were written up to a revision, because they are deleted.
+
+        The watch may report their deletion only after the shard has read a retry of the same message.
+        """
+        keys = [self._skips_prefix + to_bytes(message_id) for message_id in message_ids]
+        self._deleted_skips.update({key: revision for key in keys if key in self._mirror.state})
 
     def skips_in(self, span: Span) -> dict[str, int]:
         """Return the offsets of the messages to skip in a shard's key range, by id."""
         first, end = span
         skips = {}
         for key, request in self._mirror.state.items():
+            if request.mod_revision <= self._deleted_skips.get(key, 0):
+                continue
             message_id = key.removeprefix(self._skips_prefix)
             is_in_span = first <= to_bytes(self._keys.messages) + message_id < end
             if key.startswith(self._skips_prefix) and is_in_span and request.value.isdigit():

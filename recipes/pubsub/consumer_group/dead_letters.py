@@ -200,11 +200,11 @@ class DeadLetters:
         name, _, offset = item.key.removeprefix(self._revived).rpartition("/")
         return Message._of(self._keys.name, name, int(offset), item.value)
 
-    async def find_revived(self, ids: Sequence[str]) -> list[Message]:
-        """Return the stored revived messages that have these ids, without their values."""
+    async def find_revived(self, ids: Sequence[str]) -> tuple[list[Message], int]:
+        """Return the stored revived messages that have these ids, without their values, and the store's revision."""
         reads = [Get(f"{self._revived}{message_id}/", prefix=True, keys_only=True) for message_id in ids]
         found = await self._client.txn(then=reads)
-        return [self.revived(item) for index in range(len(reads)) for item in found.range(index)]
+        return [self.revived(item) for index in range(len(reads)) for item in found.range(index)], found.revision
 
     def ending(self, message: Message) -> Delete:
         """Return the deletion of a revived message that was acknowledged or dead-lettered again."""

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from recipes import CompactedError, UnavailableError
+from recipes.pubsub.consumer_group import committer as committer_module
 from recipes.pubsub.consumer_group import shard as shard_module
 from tests.recipes.pubsub.backlogs import message, messages
 from tests.recipes.pubsub.shards import (
@@ -127,6 +130,43 @@ async def test_request_to_skip_a_message_on_a_later_page_is_kept(kv, owner, monk
     assert await count_keys(kv, SKIPS) == 1
     shard.done(delivered)
     await eventually(owner.letters)
+
+
+async def put_two_pages(kv, monkeypatch, later=1):
+    """Store revived messages of which the shard reads only the first two. Return those, and the later ones."""
+    monkeypatch.setattr(shard_module, "REVIVED_MAX", 2)
+    revived = messages(2 + later)
+    for one in revived:
+        await put_revived(kv, one)
+    return revived[:2], revived[2:]
+
+
+async def test_skip_request_ends_with_its_letter_although_revived_messages_are_unread(kv, owner, monkeypatch):
+    (skipped, _), _ = await put_two_pages(kv, monkeypatch, later=2)
+    await owner.start_and_read()
+    await owner.skip(skipped)
+    await owner.idle()
+    assert [letter.message for letter in await owner.letters()] == [skipped]
+    assert await count_keys(kv, SKIPS) == 0
+
+
+async def test_requests_for_unread_revived_messages_do_not_hold_up_a_finished_one(kv, owner, monkeypatch):
+    monkeypatch.setattr(committer_module, "SKIPS_MAX", 1)
+    (skipped, _), later = await put_two_pages(kv, monkeypatch, later=3)
+    await owner.start_and_read()
+    await owner.skip(later[-1])
+    await owner.skip(skipped)
+    await owner.idle()
+    assert [request.key for request in await kv.range(SKIPS, prefix=True)] == [SKIPS + later[-1].id]
+
+
+async def test_request_for_an_unread_revived_message_does_not_keep_the_shard_committing(kv, owner, monkeypatch):
+    _, [unread] = await put_two_pages(kv, monkeypatch)
+    await owner.start_and_read()
+    await owner.skip(unread)
+    await owner.idle()
+    await eventually(lambda: not owner.network.in_flight)
+    assert owner.shard._committer.due == math.inf
 
 
 @pytest.mark.parametrize("error", [UnavailableError("no server"), CompactedError()], ids=["outage", "compaction"])
