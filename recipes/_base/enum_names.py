@@ -21,6 +21,11 @@ _IN_OUTBOX_ROWS = ("topic name", "queue name", "header name", "header value")
 """An outbox passes these through JSON, so it stores the value where a direct call stores the other spelling."""
 
 
+def plain_text(text: str) -> str:
+    """Return the value of an enum member as an ordinary string. Any other string keeps its text."""
+    return str.__str__(text)
+
+
 def warn_if_enum(what: str, text: object, *, uses_value: bool = False) -> None:
     """Warn once if a text is an enum member with two spellings. A ``StrEnum`` member has only one.
 
@@ -33,7 +38,7 @@ def warn_if_enum(what: str, text: object, *, uses_value: bool = False) -> None:
     if not (isinstance(text, str) and isinstance(text, Enum)):
         return
     formatted = f"{text}"
-    value = str.__str__(text)
+    value = plain_text(text)
     if formatted != value:
         stored, other = (value, formatted) if uses_value else (formatted, value)
         _warn_once(what, stored, other)

@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from recipes._base.enum_names import warn_if_enum
+from recipes._base.enum_names import plain_text, warn_if_enum
 from recipes._base.loggers import get_logger
 from recipes._core.handoff import Handoff, compose_handoff, reserve_revision
 from recipes._core.metadata import encode_metadata
@@ -37,7 +37,9 @@ from recipes.jobs.queue.capacity import Capacity, Usage
 from recipes.jobs.queue.group_commit import GroupCommit, PendingPut
 from recipes.jobs.queue.key_history import key_existed
 from recipes.jobs.queue.keys import RECEIPTS
+from recipes.jobs.queue.legacy_record import is_copy, legacy_key, marked_as_copy
 from recipes.jobs.queue.search import Search
+from recipes.jobs.queue.status import find_job
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
 logger = get_logger("recipes.queue.producer")
@@ -78,6 +80,7 @@ class Enqueue:
         self._name = ""  # the id of the call
         self._ids: list[str] = []
         self._puts: list[Operation] = []
+        self._legacy_key: str | None = None
         self._since = 0  # a revision from before the attempt
         self._markers: list[str] = []  # the key that the attempt creates, and that of an earlier call
         self._traces: list[str] = []  # those, and the keys that prove the put after the item has moved or finished
@@ -111,6 +114,8 @@ class Enqueue:
             # A batch outlives its first item. Conditions on the others would exceed the limit on operations.
             if self._is_named and len(values) > 1 and await self._find_trace(*map(store.tries_key, self._ids[1:])):
                 return self._ids
+            if self._legacy_key is not None:
+                self._traces += await self._legacy_traces(self._legacy_key)
             when = [ModRevision(store.fence_key) < self._since + 1]
             if self._id is not None:
                 when += [CreateRevision(key) == 0 for key in self._traces]
@@ -169,6 +174,8 @@ class Enqueue:
         store = self._store
         lease_id, revision = await reserve_revision(self._client, store.base + RECEIPTS, self._timeout)
         puts = self._compose(await self._origin(priority, revision, delay), [value])
+        if self._legacy_key is not None:
+            self._traces += await self._legacy_traces(self._legacy_key)
         unless = [] if self._id is None else [CreateRevision(key) for key in self._traces]
         receipt = f"{store.base}{RECEIPTS}{self._name}"
         if (capacity := self._capacity) is not None:
@@ -189,16 +196,21 @@ class Enqueue:
         """Return the writes, and set what describes the attempt. No I/O."""
         store = self._store
         name = origin.new_id() if self._id is None else self._id
+        ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
+        first_id = ids[0]
         if type(name) is not str:
             warn_if_enum("job id", name, uses_value=len(values) == 1)
-        ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
+            self._legacy_key = legacy_key(store, first_id)
+            first_id = plain_text(first_id)
         folder = store.origin_key(origin, "")
         puts: list[Operation] = [Put(folder + item_id, value) for item_id, value in zip(ids, values, strict=True)]
-        record_key = store.tries_key(ids[0])
+        record_key = store.tries_key(first_id)
         if self._metadata or self._id is not None:
             is_blank = self._is_named and not self._metadata  # a claim overwrites that record without reading it
             record = Tries(metadata=self._metadata, place="" if is_blank else store.place_hint(folder + name)).encode()
-            records = [Put(store.tries_key(item_id), record) for item_id in ids]
+            records = [Put(store.tries_key(item_id), record) for item_id in (first_id, *ids[1:])]
+            if self._legacy_key is not None:
+                records.append(Put(self._legacy_key, marked_as_copy(record)))
             # The limit on operations applies to each nested txn separately.
             puts = [*puts, *records] if len(ids) == 1 else [Txn(then=puts), Txn(then=records)]
         # An id that the caller passes determines the key of the attempt record, but not that of the item.
@@ -213,6 +225,18 @@ class Enqueue:
         self._ids = ids
         self._puts = puts
         return puts
+
+    async def _legacy_traces(self, key: str) -> list[str]:
+        """Return the keys that show a job with this id from an earlier release, given the key of its legacy record."""
+        record = await self._client.get(key, timeout=self._timeout)
+        # Such a release can enqueue the job only while there is no legacy record, and then creates it.
+        if record is None:
+            return [key]
+        if is_copy(record):
+            return []
+        # If the job is claimed or moved from now on, it gets an ordinary attempt record, which is a trace already.
+        job = await find_job(self._store, self._name, timeout=self._timeout)
+        return [] if job is None else [job.item.key]
 
     async def _read(self) -> tuple[int, Usage | None]:
         """Return the revision and, for a bounded queue, its usage."""

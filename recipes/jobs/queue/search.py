@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from recipes._base.enum_names import plain_text
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
 from recipes.jobs.queue.keys import DEAD, DELAYED, READY, id_in, segment_end
+from recipes.jobs.queue.legacy_record import is_copy, legacy_key
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
 PAGE_KEYS = 5000
@@ -51,7 +53,8 @@ class Search:
 
     def __init__(self, store: QueueStore, item_id: str, revision: int = 0, timeout: float | None = None) -> None:
         self._store = store
-        self._id = item_id
+        self._id = plain_text(item_id)
+        self._legacy_key = legacy_key(store, item_id)
         self._timeout = timeout
         self.revision = revision
         self.tries = Tries()
@@ -65,11 +68,18 @@ class Search:
         result = await store.client.txn(then=reads, timeout=self._timeout)
         record, self.claim, *items = (result.range(index).first for index in range(len(reads)))
         self.revision = self.revision or result.revision
-        self.tries = Tries.decode(record)
+        self.tries = Tries.decode(await self._legacy_record() if record is None else record)
         item = next((item for item in items if item is not None), None)
         if item is None and self.tries.place not in ("", place):
             return await self.begin(self.tries.place, keys_only=keys_only)
         return item
+
+    async def _legacy_record(self) -> KeyValue | None:
+        """Return the record that an earlier release has written for an id that is an enum member, if there is one."""
+        if self._legacy_key is None:
+            return None
+        record = (await self._store.client.range(self._legacy_key, revision=self.revision, timeout=self._timeout)).first
+        return None if record is None or is_copy(record) else record
 
     async def near_record(self, priority: int) -> KeyValue | None:
         """Return the item if it is still where a put without a delay wrote it. Call :meth:`begin` first."""

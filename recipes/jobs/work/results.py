@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvserver.errors import Code
+from recipes._base.enum_names import plain_text
 from recipes._base.loggers import get_logger
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Get
@@ -43,7 +44,7 @@ class AwaitedResult:
     def __init__(self, pool: QueueStore, inbox: Callable[[str], QueueStore], job_id: str, key: str) -> None:
         self._pool = pool
         self._inbox = inbox
-        self._id = job_id
+        self._id = plain_text(job_id)
         self._key = key
         self._last: QueueStore | None = None  # the queue in which the job was last seen
         self._place = ""  # its key in that queue, if a search was needed

@@ -85,7 +85,7 @@ class TaskSchedules(Generic[Enqueued]):
             ValueError: The schedule or the zone is invalid, or an argument does not match its annotation.
             OutcomeUnknownError: The schedule may have been stored. Repeat the call.
         """
-        check_name(name)
+        name = check_name(name)
         if unsupported := sorted(self._options.keys() - _OPTIONS):
             raise ValueError(f"options({unsupported[0]}=) does not apply to a schedule; only priority and headers do")
         if not isinstance(schedule, str):
@@ -129,7 +129,7 @@ class TaskSchedules(Generic[Enqueued]):
 
         No call is enqueued afterwards. Those that are already in the queue still run.
         """
-        check_name(name)
+        name = check_name(name)
         return self._request(lambda: self._schedules().remove(name))
 
     @overload

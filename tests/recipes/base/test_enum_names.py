@@ -49,7 +49,6 @@ STORED_FORMATTED = {
 }
 STORED_AS_VALUE_WITH_FORMATTED_BOOKKEEPING = {
     "job id": ("svc.task(idle).options(id=name).enqueue()", "queues/shop.idle/ready/.*/{}$"),
-    "schedule": ("svc.task(idle).schedule(name, '@daily')", ".*/shop.idle/[a-z]+/{}$"),
     "settings": ("ConfigStore(kv, name).publish({'a': 1})", "{}$"),
 }
 STORED_ONLY_AS_VALUE = {
@@ -63,6 +62,7 @@ STORED_ONLY_AS_VALUE = {
     "barrier": ("Barrier(kv, name).hold()", "{}$"),
     "member": ("enter(Group(kv, 'g').join(name))", "groups/g/{}$"),
     "instance id": ("enter(Registry(kv).register('s', 'a:1', instance_id=name))", "services/s/{}$"),
+    "schedule": ("svc.task(idle).schedule(name, '@daily')", ".*/shop.idle/[a-z]+/{}$"),
     "ordering key": ("svc.publish('t', 'x', key=name)", r"topics/t/.*@{}\?"),
     "topic prefix": (
         "svc.topic(name, prefix=True, keep_messages=7); svc.publish('orders.eu', 'x')",
@@ -179,7 +179,6 @@ def test_lookup_of_a_job_advises_the_value(svc, look_up, caplog):
 
 
 def test_advised_job_id_can_be_used_again_after_its_job(svc, caplog):
-    """The member leaves an attempt record under its other spelling, which makes later jobs look like duplicates."""
     runs = SimpleQueue()
     task = svc.task(name="report", timeout=60)(lambda text: runs.put(text))
     with svc:
