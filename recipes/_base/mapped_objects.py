@@ -22,6 +22,8 @@ logger = get_logger("recipes._base.models")
 CLASSES_MAX = 256
 """The size of the caches that are keyed by class."""
 
+REFRESH_BEFORE_COPYING = "call session.refresh() on the original before you copy it"
+
 _SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
 
 _is_checked = ContextVar("recipes_checks_expired_fields", default=True)
@@ -76,34 +78,43 @@ def check_expired_fields(payload: object) -> None:
     if "sqlalchemy.orm" not in sys.modules or not _is_checked.get():
         return
     for value, state, fields in mapped_objects(payload):
-        if not state.expired_attributes:
+        is_copy = value is not state.obj()
+        if not (state.expired_attributes or is_copy):
             continue
         columns = [name for name in fields if name in state.mapper.column_attrs]
         # A shallow copy shares the state of its original, but keeps its own fields when the original expires.
-        expired = ", ".join(name for name in columns if name not in value.__dict__ and _is_expired(state, name))
-        if not expired:
-            continue
-        if state.dict.keys().isdisjoint(columns):
+        missing = [name for name in columns if name not in value.__dict__ and not _is_deferred(state, name)]
+        expired = [name for name in missing if name in state.expired_attributes]
+        if expired and state.dict.keys().isdisjoint(columns):
             raise ValueError(
                 f"SQLAlchemy has expired all fields of this {type(value).__name__}, so it would be stored empty: "
                 "call session.refresh() on it after the commit, or create its session with expire_on_commit=False"
             )
-        _warn_once(type(value).__name__, expired)
+        if lacking := missing if is_copy_of_expired(value, state) else expired:
+            remedy = REFRESH_BEFORE_COPYING if is_copy else "call session.refresh() on the object first"
+            _warn_once(type(value).__name__, ", ".join(lacking), remedy)
 
 
-def _is_expired(state: Any, column: str) -> bool:
+def is_copy_of_expired(value: object, state: Any) -> bool:
+    """Return whether a mapped object was copied while its original was expired, even if that has been loaded since.
+
+    Such a copy lacks the primary key, which a query cannot defer. Any other field may have been left out on purpose.
+    """
+    if value is state.obj() or not state.has_identity:
+        return False
+    mapper = state.mapper
+    return any(mapper.get_property_by_column(column).key not in value.__dict__ for column in mapper.primary_key)
+
+
+def _is_deferred(state: Any, column: str) -> bool:
     """A column that the mapping or a query defers stays marked as expired when the others are loaded again."""
-    is_deferred = state.mapper.column_attrs[column].deferred or column in state.callables
-    return column in state.expired_attributes and not is_deferred
+    return state.mapper.column_attrs[column].deferred or column in state.callables
 
 
 @lru_cache(maxsize=CLASSES_MAX)
-def _warn_once(model: str, fields: str) -> None:
+def _warn_once(model: str, fields: str, remedy: str) -> None:
     logger.warning(
-        "SQLAlchemy has expired some fields of %s (%s), so it is stored without them: call session.refresh() on the "
-        "object first",
-        model,
-        fields,
+        "SQLAlchemy has expired some fields of %s (%s), so it is stored without them: %s", model, fields, remedy
     )
 
 

@@ -145,3 +145,48 @@ def test_incomplete_copy_of_an_expired_object_is_rejected(session, encode, updat
     order = committed(session, Order(id=1, total=50))
     with pytest.raises(ValueError, match="all fields of this Order"):
         encode(order.model_copy(update=update))
+
+
+@each_encoder
+@pytest.mark.parametrize("update", [{}, {"total": 60}])
+def test_copy_of_an_expired_object_is_warned_of_after_its_original_is_loaded(session, encode, update, caplog):
+    order = committed(session, Order(id=1, total=50))
+    copy = order.model_copy(update=update)
+    session.refresh(order)
+    assert b'"id"' not in encode(copy)
+    (warning,) = caplog.messages
+    assert f"Order ({'id' if update else 'id, total'}), so it is stored without them" in warning
+    assert warning.endswith("call session.refresh() on the original before you copy it")
+    assert b'"id":1' in encode(order.model_copy(update=update))
+    assert len(caplog.messages) == 1
+
+
+def test_copy_of_an_expired_object_is_warned_of_after_its_original_is_gone(session, caplog):
+    order = committed(session, Order(id=1, total=50))
+    copy = order.model_copy()
+    session.refresh(order)
+    del order
+    assert to_payload(copy) == b"{}"
+    assert len(caplog.messages) == 1
+
+
+def test_deep_copy_of_an_expired_object_is_rejected_after_its_original_is_loaded(session):
+    order = committed(session, Order(id=1, total=50))
+    copy = order.model_copy(deep=True)
+    session.refresh(order)
+    with pytest.raises(ValueError, match="all fields of this Order"):
+        to_payload(copy)
+
+
+def test_copy_that_has_its_primary_key_is_not_reported(session, caplog):
+    committed(session, Order(id=1, total=50))
+    order = session.scalars(select(Order).options(defer(Order.total))).one()
+    copy = order.model_copy()
+    assert order.total == 50
+    assert to_payload(copy) == b'{"id":1}'
+    assert not caplog.messages
+
+
+def test_copy_of_an_unsaved_object_without_a_primary_key_is_not_reported(session, caplog):
+    assert to_payload(Order(total=50).model_copy()) == b'{"total":50}'
+    assert not caplog.messages

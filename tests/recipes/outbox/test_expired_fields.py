@@ -144,6 +144,22 @@ def test_complete_copy_of_a_detached_object_is_published_without_a_warning(shop,
     assert not caplog.messages
 
 
+@pytest.mark.parametrize("is_loaded_again", [False, True])
+def test_copy_of_an_expired_object_is_warned_of_with_a_fix_that_works(shop, session, caplog, is_loaded_again):
+    item = sell(session)
+    session.commit()
+    copy = item.model_copy(update={"stock": 5})
+    if is_loaded_again:
+        session.refresh(item)
+    shop.outbox.publish(session, "events", copy)
+    session.refresh(item)
+    shop.outbox.publish(session, "events", item.model_copy(update={"stock": 5}))
+    session.commit()
+    (warning,) = caplog.messages
+    assert "(id, edits), so its event lacks them: call session.refresh() on the original before you copy" in warning
+    assert payloads(shop) == [{"stock": 5}, {**AFTER_SALE, "stock": 5}]
+
+
 def test_detached_object_is_warned_of_once_with_a_fix_that_works(shop, session, caplog):
     with shop.begin() as earlier:
         item = sell(earlier)
