@@ -1,13 +1,36 @@
-"""Makes the time zones of pytz and dateutil behave like those of ``zoneinfo``. Neither library is imported.
+"""Finds time zones by name, and makes those of pytz and dateutil behave like those of ``zoneinfo``.
 
 A pytz zone that is passed as ``tzinfo=`` has its city's local mean time, such as +00:53 for Berlin, in every season. A
-dateutil zone has no name, and resolves a time in a skipped hour backwards.
+dateutil zone has no name, and resolves a time in a skipped hour backwards. Neither library is imported.
 """
 
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta, tzinfo
-from zoneinfo import ZoneInfo
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+
+class _UnknownZoneError(ValueError, ZoneInfoNotFoundError):
+    """An invalid argument. It is also the error of ``zoneinfo``, which existing programs may catch."""
+
+    def __str__(self) -> str:
+        # A KeyError would put its message in quotes.
+        return str(self.args[0])
+
+
+def named_zone(name: str) -> tzinfo:
+    """Return the time zone with an IANA name.
+
+    Raises:
+        ValueError: This machine does not know the zone.
+    """
+    try:
+        return UTC if name == "UTC" else ZoneInfo(name)
+    except (LookupError, ValueError, OSError):
+        raise _UnknownZoneError(
+            f"zone={name!r}: unknown time zone; expected a name such as 'Europe/Berlin'. If the name is right, this "
+            "machine lacks its data: pip install tzdata"
+        ) from None
 
 
 def standard_zone(zone: tzinfo) -> tzinfo:

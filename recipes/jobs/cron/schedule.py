@@ -18,7 +18,7 @@ from typing import Protocol
 from zoneinfo import ZoneInfo
 
 from recipes._base.arguments import whole_seconds
-from recipes._base.time_zones import to_utc
+from recipes._base.time_zones import named_zone, to_utc
 
 DAYS_AHEAD_MAX = 40 * 366
 """Search limit for the next time: 29 February may be 8 years away, or 40 if it must also be a Sunday."""
@@ -270,8 +270,5 @@ def parse_schedule(schedule: str | int, zone: str) -> Schedule:
     Raises:
         ValueError: The schedule is invalid, or this machine does not know the zone.
     """
-    try:
-        info = UTC if zone == "UTC" else ZoneInfo(zone)
-    except (LookupError, ValueError, OSError):
-        raise ValueError(f"zone={zone!r}: unknown time zone; expected a name such as 'Europe/Berlin'") from None
+    info = named_zone(zone)
     return CronExpression(schedule, info) if isinstance(schedule, str) else Every(schedule)
