@@ -29,7 +29,7 @@ from recipes._tools.inventory.key_classifier import RecipeKind
 from recipes._tools.inventory.topics import Group, read_groups, read_policy, topics
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.pubsub.consumer_group.admin.seek import Position, SeekResult, preview_seek
+from recipes.pubsub.consumer_group.admin.seek import Position, SeekResult, preview_seek, retried_notice
 from recipes.pubsub.consumer_group.admin.seek import seek as seek_group
 from recipes.pubsub.consumer_group.admin.steering import (
     Skipped,
@@ -195,15 +195,25 @@ def seek(invocation: Invocation) -> None:
         raise bad_args("topics seek requires a topic, a consumer group, and oldest, newest, an offset or a time")
     name, group, text = invocation.words
     position = _position(text)
+    is_dry_run = invocation.flags.on("dry-run")
 
     def announce(effect: SeekResult) -> None:
         if effect.replayed:
             invocation.eprint(f"The group will handle {many(effect.replayed, 'message')} again.")
 
-    if is_dry_run := invocation.flags.on("dry-run"):
-        moved = connected(invocation, lambda client: preview_seek(client, TopicKeys(name), group, position))
-    else:
-        moved = connected(invocation, lambda client: seek_group(client, TopicKeys(name), group, position, announce))
+    async def move(client: Client) -> SeekResult:
+        keys = TopicKeys(name)
+        # This is read first, so that a failed read cannot hide a seek that has succeeded.
+        notice = await if_permitted(retried_notice(client, keys, group), "")
+        if is_dry_run:
+            effect = await preview_seek(client, keys, group, position)
+        else:
+            effect = await seek_group(client, keys, group, position, announce)
+        if notice:
+            invocation.eprint(readable(notice))
+        return effect
+
+    moved = connected(invocation, move)
     skipped = (
         f"{moved.skipped:,} to skip (dry run: nothing was changed)" if is_dry_run else f"{moved.skipped:,} skipped"
     )

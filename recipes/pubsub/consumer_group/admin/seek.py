@@ -8,11 +8,13 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from recipes._base.arguments import whole_number
 from recipes._base.kvctl_command import kvctl_command
+from recipes._base.quantities import many
 from recipes._core.live_scan import live_scan
 from recipes.client.client import Client
 from recipes.client.txn import CreateRevision
 from recipes.errors import InUseError, RecipeError
 from recipes.primitives.keys import MEMBERS
+from recipes.pubsub.consumer_group.dead_letters import DeadLetters
 from recipes.pubsub.consumer_group.layout import Layout, existing_layout, shard_finder
 from recipes.pubsub.consumer_group.losses.loss_report import count_expired
 from recipes.pubsub.consumer_group.offsets import LEFT_MAX, ShardProgress
@@ -38,6 +40,8 @@ async def seek(
     announce: Callable[[SeekResult], None] | None = None,
 ) -> SeekResult:
     """Move all shards of a group atomically, and reset its attempt counts. Its dead letters are kept.
+
+    Dead letters that have been retried keep waiting for their delivery; see :func:`retried_notice`.
 
     Args:
         position: The first offset to deliver, the time from which messages are delivered, "oldest" for all stored
@@ -70,6 +74,19 @@ async def preview_seek(client: Client, keys: TopicKeys, group: str, position: Po
     """Return what :func:`seek` would do now, without a write. Members may be running."""
     layout = await existing_layout(client, keys, group)
     return (await _effect(client, layout, await _first_offset(client, layout, position)))[1]
+
+
+async def retried_notice(client: Client, keys: TopicKeys, group: str) -> str:
+    """Describe the retried dead letters that wait in a group, which no seek skips. Return "" if there are none."""
+    found = await client.range(keys.dead_letters(group)[2], prefix=True, keys_only=True, limit=1)
+    if found.first is None:
+        return ""
+    message = DeadLetters(client, keys, group).revived(found.first)
+    skip = kvctl_command("topics skip", keys.name, group, message.id, namespace=client.namespace)
+    return (
+        f"The group will still handle {many(found.count, 'retried dead letter')}, because a seek does not skip those. "
+        f"To skip {'it' if found.count == 1 else 'one of them'}, run `{skip}`."
+    )
 
 
 async def _first_offset(client: Client, layout: Layout, position: Position) -> int:

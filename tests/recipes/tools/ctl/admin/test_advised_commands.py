@@ -128,6 +128,28 @@ async def stuck_messages(kv: Client, operator: Operator) -> None:
     assert "deleted" in await operator.follow(advice, "topics delete")
 
 
+@covers("seek: topics skip")
+async def retried_letters_that_a_seek_leaves(kv: Client, operator: Operator) -> None:
+    topic = Topic(kv, NAME)
+    member = topic.consume(GROUP, shards=1, ttl=600)
+    async with member:
+        for text in "ab":
+            await topic.publish(text)
+            await (await member.next()).reject()
+    assert "retried" not in await operator.run("topics seek", "--", NAME, GROUP, "newest")
+    await member.retry()
+    for options in ["--dry-run"], []:
+        notice = await operator.run("topics seek", *options, "--", NAME, GROUP, "newest")
+        assert "will still handle 2 retried dead letters" in notice
+    await operator.follow(notice, "topics skip")
+    async with member:
+        delivery = await member.next()
+        await eventually(member.dead_letters)
+        (skipped,) = await member.dead_letters()
+    assert skipped.message.id in notice
+    assert delivery.message.id != skipped.message.id
+
+
 @covers("group_causes: topics skip")
 async def stalled_group(kv: Client, operator: Operator) -> None:
     topic = Topic(kv, NAME)
