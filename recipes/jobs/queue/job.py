@@ -26,6 +26,7 @@ from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Self, TypeVar
 
+from kvserver.errors import DuplicateKeyError
 from kvserver.proto.rpc_pb2 import Compare as CompareMessage
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes._base.arguments import duration
@@ -86,6 +87,16 @@ _NOT_RETURNED = "%s could not be returned to the queue; it is released when its 
 def _bare(tries: Tries) -> Tries:
     """Return a record that is no larger than it was while the job ran."""
     return replace(tries, error="", dead_at=0, place="")
+
+
+def _puts_key(operations: Sequence[Operation], key: str) -> bool:
+    """Return whether one of the operations, or of those nested in them, puts a key."""
+    for operation in operations:
+        if isinstance(operation, Put) and operation.key == key:
+            return True
+        if isinstance(operation, Txn) and _puts_key([*operation.then, *operation.otherwise], key):
+            return True
+    return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,9 +240,8 @@ class Job(Held, Payload, Returnable):
 
     async def _acknowledge(self, then: list[Operation]) -> int:
         outcome = self._outcome()
-        removal = Delete(self._place.key), Delete(self._store.tries_key(self.id))
         try:
-            return await self._store.kept.write(outcome, lambda kept: self._end([*removal, *then, *kept]))
+            return await self._remove(then, outcome)
         except (OutcomeUnknownError, SessionLostError):
             raise
         except Exception as error:
@@ -244,6 +254,21 @@ class Job(Held, Payload, Returnable):
             except (SessionLostError, ClientError) as late:
                 logger.warning(_NOT_RETURNED, self._what, late, extra=self._trace.fields)
             raise
+
+    async def _remove(self, then: list[Operation], outcome: Sequence[Put]) -> int:
+        """End the claim and delete the item, in one txn with the caller's operations and the job's results."""
+        record_key = self._store.tries_key(self.id)
+        removal = Delete(self._place.key), Delete(record_key)
+        try:
+            return await self._store.kept.write(outcome, lambda kept: self._end([*removal, *then, *kept]))
+        except ClientError as error:
+            if error.message != DuplicateKeyError.message or not _puts_key(then, record_key):
+                raise
+            raise ClientError(
+                error.code,
+                f"{self._what} cannot enqueue a job with its own id in ack(then=...): give the next job another id, "
+                f"or none ({error.message})",
+            ) from error
 
     @property
     def _is_acknowledged(self) -> bool:
