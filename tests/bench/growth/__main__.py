@@ -8,24 +8,25 @@ import logging
 import os
 import sys
 import traceback
+from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.bench.growth import channel_layer, discovery, locks, pubsub, settings
+from tests.bench.growth import channel_layer, discovery, locks, pubsub, settings, users
 from tests.bench.growth.row import FACTOR, Row
 from tests.bench.growth.trial import Trial
 from tests.campaigns.engine_model import seams
 
-ROWS = [*discovery.ROWS, *locks.ROWS, *pubsub.ROWS, *settings.ROWS, *channel_layer.ROWS]
+TABLES = (discovery, locks, pubsub, settings, channel_layer, users)
 
 WARM_UP_SIZE = 4
 
 
-def check(row: Row, folder: Path) -> bool:
+def check(row: Row, prefixes: Sequence[str], folder: Path) -> bool:
     """Print a row's costs, and return whether they are within its limits."""
     # Imports on first use would add to the cost of the smaller size, and so hide growth.
-    Trial(row, folder).run(WARM_UP_SIZE)
-    costs = [Trial(row, folder).run(size) for size in (row.size, FACTOR * row.size)]
+    Trial(row, prefixes, folder).run(WARM_UP_SIZE)
+    costs = [Trial(row, prefixes, folder).run(size) for size in (row.size, FACTOR * row.size)]
     cells = [row.name, f"{row.size:,}", "bytes" if row.counts_bytes else "calls"]
     has_passed = True
     for small, large, limit in zip(*costs, (row.limit, row.limit, row.requests_limit), strict=True):
@@ -41,7 +42,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", default="", help="measure only the rows whose names contain this text")
     only = parser.parse_args().only
-    rows = [row for row in ROWS if only in row.name]
+    rows = [(row, table.PREFIXES) for table in TABLES for row in table.ROWS if only in row.name]
     if not rows:
         parser.error(f"no row's name contains {only!r}")
     # The hash seed decides the order of sets.
@@ -53,7 +54,7 @@ def main() -> int:
     print("|---|--:|---|--:|--:|--:|--:|---|")
     with TemporaryDirectory() as folder:
         seams.install()
-        missed = [row for row in rows if not check(row, Path(folder))]
+        missed = [row for row, prefixes in rows if not check(row, prefixes, Path(folder))]
     return int(bool(missed))
 
 

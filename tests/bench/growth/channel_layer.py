@@ -8,6 +8,8 @@ from recipes.integrations.django.channels import ChannelLayer
 from tests.bench.growth.row import LINEAR, Operation, Row
 from tests.bench.growth.trial import Trial
 
+PREFIXES = ("topics/channels/", "topics.buckets/channels/", "topics.floor/channels", "channels.named/channels/")
+
 
 async def join(layer: ChannelLayer, group: str) -> str:
     channel = await layer.new_channel()

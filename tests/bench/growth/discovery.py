@@ -11,6 +11,8 @@ from recipes.formats import Native
 from tests.bench.growth.row import LINEAR, Operation, Row
 from tests.bench.growth.trial import TTL_SECONDS, Trial
 
+PREFIXES = ("services/api/", "services/service-")
+
 TAGS = ("blue", "green")
 PUTS_PER_TXN = 100
 

@@ -9,6 +9,8 @@ from tests.bench.growth.row import Operation, Row
 from tests.bench.growth.trial import TTL_SECONDS, Trial
 from tests.support.waiting import eventually
 
+PREFIXES = ("busy/", "free/", "held/", "led/")
+
 
 async def lock_among_held(trial: Trial, size: int) -> Operation:
     service = await trial.enter(trial.service())

@@ -12,6 +12,14 @@ from recipes import Service, Topic
 from tests.bench.growth.row import LINEAR, Operation, Row
 from tests.bench.growth.trial import Trial
 
+PREFIXES = (
+    "topics/",
+    *(f"topics.{part}/" for part in ("buckets", "dead", "dead.values", "floor", "groups", "receipts", "revived")),
+    "partitions/",
+    "queues/on_dead_letter.",
+    *(f"{part}/shop/" for part in ("services", "services.handlers", "services.processes", "services.workers")),
+)
+
 REBALANCE_SECONDS = 5
 
 

@@ -15,6 +15,7 @@ CONSTANT = 2
 LINEAR = 15
 
 Operation: TypeAlias = Callable[[], Awaitable[object]]
+Prepare: TypeAlias = Callable[["Trial", int], Awaitable[Operation]]
 
 
 @dataclass(frozen=True)
@@ -33,7 +34,7 @@ class Row:
     operation: str
     dimension: str
     size: int
-    prepare: Callable[[Trial, int], Awaitable[Operation]]
+    prepare: Prepare
     limit: float = CONSTANT
     requests_limit: float = CONSTANT
     repeats: int = 3

@@ -20,6 +20,8 @@ from tests.bench.growth.trial import Trial
 
 Document: TypeAlias = dict[str, Any]
 
+PREFIXES = ("settings", "common")
+
 SCHEMA_SECONDS = 5
 """The virtual time in which a service that has started stores its schemas."""
 

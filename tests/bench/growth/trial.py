@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import threading
 import tracemalloc
-from collections.abc import Coroutine
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
 from unittest.mock import patch
 
+from kvserver.errors import Code
 from kvserver.storage import WalOptions
-from recipes import Client, Service
+from recipes import Client, ClientError, Service
 from tests.bench.calls import Profiler, Work
 from tests.bench.growth.row import Operation, Row
 from tests.campaigns.engine_model import seams
@@ -23,6 +25,9 @@ from tests.campaigns.engine_model.world import Process, World
 T = TypeVar("T")
 
 TTL_SECONDS = 3600
+
+USER = "shop"
+PASSWORD = "simulated"
 
 SETTLE_SECONDS = 0.1
 """The virtual time for which a count goes on after its operation, to include the work in the background."""
@@ -60,24 +65,45 @@ class AllocationProfiler(Profiler):
         return super().take()._replace(calls=allocated)
 
 
+@contextmanager
+def recorded_denials() -> Iterator[list[ClientError]]:
+    """Yield the list of denied requests. The library tolerates some, and a row would then count too little work."""
+    denials: list[ClientError] = []
+    initialize = ClientError.__init__
+
+    def record(error: ClientError, *args: Any, **options: Any) -> None:
+        initialize(error, *args, **options)
+        # A client that watches an empty range tries to read any key at all, by which to recognize the store later.
+        if error.code == Code.PERMISSION_DENIED and "may not read all keys" not in error.message:
+            denials.append(error)
+
+    with patch.object(ClientError, "__init__", record):
+        yield denials
+
+
 class Trial:
     """A member, the process that is measured, and another process whose work is not counted.
+
+    Both processes act as a user whose role may read and write only the keys under ``prefixes``.
 
     Attributes:
         client: The client of the measured process.
         other: The client of the other process, for use in :meth:`elsewhere`.
+        root: The other process's client for changes to users and roles.
         folder: A temporary directory, which all trials share.
     """
 
-    def __init__(self, row: Row, folder: Path) -> None:
+    def __init__(self, row: Row, prefixes: Sequence[str], folder: Path) -> None:
         self.folder = folder
         self._row = row
+        self._prefixes = prefixes
         self._world = World(seed=0)
         with patch("tests.support.member.OPTIONS", WAL_OPTIONS):
             network = seams.enter(self._world)
         self.endpoint = network.endpoints[0]
-        self.client = Client(self.endpoint)
-        self.other = Client(self.endpoint)
+        self.client = Client(self.endpoint, user=USER, password=PASSWORD)
+        self.other = Client(self.endpoint, user=USER, password=PASSWORD)
+        self.root = Client(self.endpoint, user="root", password=PASSWORD)
         self._member = network.member
         self._measured = Process(self._world, "measured")
         self._other = Process(self._world, "other")
@@ -106,18 +132,33 @@ class Trial:
         """Return the cost of the row's operation."""
         _finished.append(self)
         task = self._measured.spawn(self._measure(size))
-        self._world.run(task)
+        with recorded_denials() as denials:
+            self._world.run(task)
+        assert not denials, denials
         assert not self._world.errors, self._world.errors
         return task.result()
 
     async def _measure(self, size: int) -> Cost:
         async with asyncio.timeout(TRIAL_SECONDS_MAX):
-            await self.client.get("connect")
-            await self.elsewhere(self.other.get("connect"))
+            await self.elsewhere(self._enable_authentication())
+            # Services read their login from the environment, of which each simulated process has its own.
+            os.environ["KVCTL_USER"] = f"{USER}:{PASSWORD}"
+            await self.client.get(self._prefixes[0])
+            await self.elsewhere(self.other.get(self._prefixes[0]))
             operation = await self._row.prepare(self, size)
             await asyncio.sleep(SETTLE_SECONDS)
             costs = [await self._count(operation) for _ in range(self._row.repeats)]
         return Cost(*map(min, zip(*costs, strict=True)))
+
+    async def _enable_authentication(self) -> None:
+        auth = self.root.auth
+        for name in ("root", USER):
+            await auth.add_user(name, PASSWORD)
+            await auth.add_role(name)
+            await auth.grant_role(name, name)
+        for prefix in self._prefixes:
+            await auth.grant_permission(USER, "readwrite", prefix, prefix=True)
+        await auth.enable()
 
     async def _count(self, operation: Operation) -> Cost:
         create = AllocationProfiler if self._row.counts_bytes else Profiler
