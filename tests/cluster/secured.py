@@ -51,8 +51,14 @@ class SecuredCluster(Machines):
         printed = kvserver("cert", "client", name, "--data-dir", self["m1"].data_dir, "--out", self._directory / name)
         return exported(printed) | {"ETCDCTL_ENDPOINTS": self.endpoints}
 
+    def add_service(self, name: str, target: str, *flags: str) -> dict[str, str]:
+        """Create a user whose role has only what ``grant-service`` grants for ``target``. Return its variables."""
+        variables = self.add_user(name)
+        self.kvctl("role", "grant-service", name, target, *flags)
+        return variables
+
     def kvctl(self, *words: str) -> str:
-        """Run a command as the administrator, such as ``role grant-service``, and return its output."""
+        """Run a command as the administrator, and return its output."""
         command = [sys.executable, "-m", "recipes._tools.ctl", f"--command-timeout={SECONDS_MAX}s", *words]
         done = subprocess.run(command, env=os.environ | self.root_env, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr

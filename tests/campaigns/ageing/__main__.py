@@ -33,7 +33,8 @@ def main() -> int:
     growing = campaign.growing
     print_summary(
         f"{instances:,} instances, {instances * NAMES_PER_INSTANCE:,} lock and topic names and {instances:,} settings "
-        f"changes; {len(growing)} of {len(campaign.samples)} counts kept growing"
+        f"changes, with client certificates and roles; "
+        f"{len(growing)} of {len(campaign.samples)} counts kept growing"
     )
     for what, samples in growing.items():
         print(f"growing: {what}: {samples}")

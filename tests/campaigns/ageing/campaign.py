@@ -12,31 +12,34 @@ import urllib.request
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from unittest import mock
 
 import psutil
 
-from recipes import Client, HotConfig, Service
+from recipes import Client, HotConfig
 from recipes.config.keys import HISTORY
 from recipes.config.reader import HISTORY_VERSIONS
 from recipes.errors import LeaseNotFoundError
 from recipes.pubsub.time_buckets import BOOKKEEPING_SECONDS_MIN
 from tests.campaigns.ageing.growth import keeps_growing
+from tests.campaigns.ageing.services import WORKERS_PER_GENERATION, check_health, web_instance
 from tests.campaigns.ageing.workload import (
     PATIENCE_SECONDS,
+    RESIDENT,
     ROOM_SECONDS,
     ROOMS,
     SETTINGS_KEY,
-    TTL,
     Round,
     Settings,
     count_series,
 )
-from tests.support.clusters import ClusterProcesses
+from tests.cluster.secured import SecuredCluster
+from tests.support.processes import ServerProcess
 
-WORKERS_PER_GENERATION = 2
-"""So many instances of each generation also run a task and a subscription."""
+ROLES = "tests.campaigns.ageing.roles"
 
 NAMES_PER_INSTANCE = 10
 SAMPLES = 20
@@ -70,34 +73,25 @@ async def web_server() -> AsyncIterator[str]:
             await asyncio.gather(*connections)
 
 
-async def instance(endpoints: str, started: asyncio.Queue[str], stop: asyncio.Event, *, has_handlers: bool) -> None:
+async def instance(started: asyncio.Queue[str], stop: asyncio.Event, *, has_handlers: bool) -> None:
     """Run a registered instance that reads the settings. Put its address into ``started``, and wait for ``stop``."""
-    svc = Service("web", endpoints=endpoints, ttl=TTL, workers=has_handlers)
-    svc.config(SETTINGS_KEY, Settings, default=Settings())
-    svc.topic("orders", keep_messages=WORKERS_PER_GENERATION)
-
-    @svc.task(name="resize")
-    async def resize(image: str) -> None:
-        """Only its worker's keys matter."""
-
-    @svc.subscribe("orders")
-    async def charge(order: str) -> None:
-        """Only its group member's keys matter."""
-
     async with web_server() as address:
-        svc.register(address=address, check=None, drain=0)
+        svc, resize = web_instance(address, has_handlers=has_handlers)
         async with svc.client, svc:  # closing the client stands for the exit of the process
             if has_handlers:
                 await resize.enqueue(address)
                 await svc.publish("orders", address)
             started.put_nowait(address)
             await stop.wait()
+            check_health(svc)
 
 
 @contextmanager
-def resident(kind: str, endpoints: str) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-m", "tests.campaigns.ageing.resident", kind, endpoints]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+def resident(kind: str, user: dict[str, str]) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-m", "tests.campaigns.ageing.resident", kind]
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=os.environ | user, text=True
+    ) as process:
         try:
             yield process
         finally:
@@ -117,8 +111,9 @@ def process_counts(pid: int) -> dict[str, int]:
     return {"descriptors": process.num_fds(), "threads": process.num_threads()}
 
 
-def member_series(url: str) -> int:
-    with urllib.request.urlopen(f"{url}/metrics", timeout=PATIENCE_SECONDS) as response:
+def member_series(member: ServerProcess) -> int:
+    url = f"{member.client_url}/metrics"
+    with urllib.request.urlopen(url, timeout=PATIENCE_SECONDS, context=member.context) as response:
         return count_series(response.read().decode())
 
 
@@ -148,7 +143,7 @@ class Campaign:
     """
 
     def __init__(
-        self, cluster: ClusterProcesses, residents: dict[str, subprocess.Popen[str]], generation_size: int, seed: int
+        self, cluster: SecuredCluster, residents: dict[str, subprocess.Popen[str]], generation_size: int, seed: int
     ) -> None:
         self._generation_size = generation_size
         self._cluster = cluster
@@ -160,7 +155,7 @@ class Campaign:
 
     async def run(self, rounds: int) -> None:
         async with (
-            Client(endpoints_of(self._cluster), timeout=PATIENCE_SECONDS) as client,
+            Client.from_env(self._cluster.root_env, timeout=PATIENCE_SECONDS) as client,
             HotConfig(client, SETTINGS_KEY, model=Settings, default=Settings()) as settings,
         ):
             for number in range(1, rounds + 1):
@@ -192,7 +187,7 @@ class Campaign:
         async with asyncio.TaskGroup() as generation:
             for number in range(self._generation_size):
                 has_handlers = number < WORKERS_PER_GENERATION
-                generation.create_task(instance(endpoints_of(self._cluster), started, stop, has_handlers=has_handlers))
+                generation.create_task(instance(started, stop, has_handlers=has_handlers))
             for _ in range(self._generation_size):
                 self._level += 1
                 await settings.update(level=self._level)
@@ -210,9 +205,9 @@ class Campaign:
             self._record(f"the {kind} service", counts | process_counts(process.pid))
 
     async def _sample_cluster(self, client: Client) -> None:
-        for name, member in self._cluster.members.items():
-            series = await asyncio.to_thread(member_series, member.client_url)
-            self._record(f"member {name}", {"series": series} | process_counts(member.pid))
+        for member in self._cluster:
+            series = await asyncio.to_thread(member_series, member)
+            self._record(f"member {member.name}", {"series": series} | process_counts(member.pid))
         self.keys = await uncapped_keys(client)
         self._record("the store", {"keys": len(self.keys)})
 
@@ -221,16 +216,16 @@ class Campaign:
             self.samples[f"{what} of {holder}"].append(count)
 
 
-def endpoints_of(cluster: ClusterProcesses) -> str:
-    return ",".join(member.endpoint for member in cluster.members.values())
-
-
 def run(*, generations: int, generation_size: int, members: int, seed: int) -> Campaign:
     """Run a campaign, and return it with its samples."""
-    with ClusterProcesses(size=members, args=["--metrics=extensive"]) as cluster, ExitStack() as running:
-        running.enter_context(mock.patch.dict(os.environ, KVCTL_COMMAND_TIMEOUT=f"{PATIENCE_SECONDS}s"))
-        endpoints = endpoints_of(cluster)
-        residents = {kind: running.enter_context(resident(kind, endpoints)) for kind in ("blocking", "async")}
+    with ExitStack() as running:
+        directory = Path(running.enter_context(TemporaryDirectory(prefix="ageing-")))
+        cluster = running.enter_context(SecuredCluster(directory, members, args=["--metrics=extensive"]))
+        web_user = cluster.add_service("web", f"{ROLES}:web", "--publish=orders")
+        resident_user = cluster.add_service(RESIDENT, f"{ROLES}:resident", "--write=locks/")
+        # The short-lived instances run in this process, and read their certificate from its environment.
+        running.enter_context(mock.patch.dict(os.environ, web_user, KVCTL_COMMAND_TIMEOUT=f"{PATIENCE_SECONDS}s"))
+        residents = {kind: running.enter_context(resident(kind, resident_user)) for kind in ("blocking", "async")}
         campaign = Campaign(cluster, residents, generation_size, seed)
         asyncio.run(campaign.run(generations))
     return campaign

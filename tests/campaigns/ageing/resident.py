@@ -1,4 +1,6 @@
-"""A long-lived service with metrics on: ``python -m tests.campaigns.ageing.resident blocking|async ENDPOINTS``.
+"""A long-lived service with metrics on: ``python -m tests.campaigns.ageing.resident blocking|async``.
+
+The environment names the cluster and the user.
 
 It reads one :class:`Round` per line, and responds with a line of JSON: its counts if they were asked for.
 """
@@ -11,7 +13,6 @@ import json
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import aiohttp
 import requests
@@ -25,30 +26,11 @@ from recipes import Discovery, sync
 from recipes.integrations.aiohttp import Middleware
 from recipes.integrations.requests import Adapter
 from recipes.integrations.tornado import ServiceHTTPClient
-from tests.campaigns.ageing.workload import (
-    PATIENCE_SECONDS,
-    ROOM_SECONDS,
-    ROOMS,
-    SETTINGS_KEY,
-    TTL,
-    Round,
-    Settings,
-    count_series,
-)
+from tests.campaigns.ageing.services import check_health, declare_resident
+from tests.campaigns.ageing.workload import PATIENCE_SECONDS, RESIDENT, ROOMS, TTL, Round, count_series
 
 URL = "http://web/"
 THREADS = 20
-
-
-def declare(svc: Any) -> tuple[Any, Any]:
-    """Make the declarations that both kinds of service share. Return the settings and the view."""
-    svc.topic(ROOMS, prefix=True, keep_seconds=ROOM_SECONDS)
-
-    @svc.subscribe(ROOMS, prefix=True, broadcast=True)
-    def relay(text: str) -> None:
-        """Its metrics are what counts."""
-
-    return svc.config(SETTINGS_KEY, Settings, default=Settings()), svc.discover("web")
 
 
 def lists(addresses: list[str]) -> Callable[[Discovery], bool]:
@@ -63,9 +45,9 @@ def respond(current: Round) -> None:
     print(json.dumps(counts), flush=True)
 
 
-def run_blocking(endpoints: str) -> None:
-    svc = sync.Service("blocking", endpoints=endpoints, ttl=TTL)
-    settings, view = declare(svc)
+def run_blocking() -> None:
+    svc = sync.Service(RESIDENT, ttl=TTL)
+    settings, view = declare_resident(svc)
 
     def use(name: str) -> None:
         with svc.lock("locks/{order}", order=name):
@@ -82,12 +64,13 @@ def run_blocking(endpoints: str) -> None:
             with ThreadPoolExecutor(THREADS) as threads:
                 list(threads.map(use, current.names))
             settings.wait_for(current.is_applied, timeout=PATIENCE_SECONDS)
+            check_health(svc)
             respond(current)
 
 
-async def run_async(endpoints: str) -> None:
-    svc = recipes.Service("async", endpoints=endpoints, ttl=TTL)
-    settings, view = declare(svc)
+async def run_async() -> None:
+    svc = recipes.Service(RESIDENT, ttl=TTL)
+    settings, view = declare_resident(svc)
 
     tornado_client = ServiceHTTPClient(svc, services=[view])
 
@@ -117,12 +100,13 @@ async def run_async(endpoints: str) -> None:
                 assert {await call() for _ in current.addresses} == set(current.addresses)
             await asyncio.gather(*map(use, current.names))
             await settings.wait_for(current.is_applied, timeout=PATIENCE_SECONDS)
+            check_health(svc)
             respond(current)
 
 
 if __name__ == "__main__":
     metrics.set_meter_provider(MeterProvider([PrometheusMetricReader()]))
     if sys.argv[1] == "blocking":
-        run_blocking(sys.argv[2])
+        run_blocking()
     else:
-        asyncio.run(run_async(sys.argv[2]))
+        asyncio.run(run_async())

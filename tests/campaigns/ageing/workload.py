@@ -8,6 +8,9 @@ PATIENCE_SECONDS = 60
 TTL = 60
 """Long, because no lease is meant to expire on a busy machine."""
 
+RESIDENT = "resident"
+"""The name of both long-lived services, and of their user."""
+
 SETTINGS_KEY = "config/shop"
 ROOMS = "room."
 ROOM_SECONDS = 5

@@ -3,6 +3,9 @@
 Leaders are killed, the cluster restarts twice, processes stand still beyond their ttl, and fork. Nothing may be lost,
 or done twice by the same holder, nobody may stop, and memory has to stay level. Otherwise the soak says what was broken
 and exits with 1.
+
+The members are started with ``--join``. Each program has a client certificate and a narrow role (``roles.py``). With
+``--server etcd``, there is neither TLS nor authentication.
 """
 
 from __future__ import annotations
@@ -16,7 +19,6 @@ from tests.campaigns.faults.checker import HistoryError
 from tests.campaigns.soak.campaign import Campaign
 from tests.campaigns.soak.fleet import SABOTAGES
 from tests.campaigns.summary import print_summary
-from tests.support.clusters import GENUINE, OURS
 
 
 def main() -> int:
@@ -30,10 +32,12 @@ def main() -> int:
     parser.add_argument("--sabotage", choices=SABOTAGES, default="", help="one worker does this; the soak has to fail")
     options = parser.parse_args()
     print(f"seed {options.seed}", flush=True)
-    program = OURS if options.server == "kvserver" else GENUINE
     began = time.monotonic()
     with Campaign(
-        options.seed, sabotage=options.sabotage, program=program, say=lambda line: print(line, flush=True)
+        options.seed,
+        sabotage=options.sabotage,
+        on_etcd=options.server == "etcd",
+        say=lambda line: print(line, flush=True),
     ) as campaign:
         try:
             asyncio.run(campaign.run(options.seconds))
@@ -43,7 +47,10 @@ def main() -> int:
     minutes = (time.monotonic() - began) / 60
     record = campaign.record
     print(record)
-    print_summary(f"{len(record.faults):,} faults and {len(record.runs):,} tasks in {minutes:.0f} min; 0 violations")
+    setup = "on etcd" if options.server == "etcd" else "with client certificates and roles"
+    print_summary(
+        f"{len(record.faults):,} faults and {len(record.runs):,} tasks in {minutes:.0f} min, {setup}; 0 violations"
+    )
     return 0
 
 

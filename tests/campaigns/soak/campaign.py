@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -16,21 +17,26 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Self
 
 from recipes import Client, Registry
+from recipes.client.maintenance import KvHash
 from tests.campaigns.faults.checker import HistoryError
-from tests.campaigns.soak import stacks
+from tests.campaigns.soak import roles, stacks
 from tests.campaigns.soak.fleet import NAMESPACE, PARTITIONS, TTL
 from tests.campaigns.soak.record import Record
 from tests.campaigns.soak.traffic import PATIENCE_SECONDS, StoppedError, Traffic
 from tests.campaigns.soak.web import WORKERS
-from tests.integration.trial import hash_of, leads
-from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
+from tests.cluster.machines import JoiningProcess
+from tests.cluster.secured import SecuredCluster
+from tests.support.clusters import GENUINE, ClusterProcesses, MemberProcess
+from tests.support.processes import ServerProcess
+
+Member = MemberProcess | JoiningProcess
 
 FLEET = ("ada", "bob", "cy")
 KINDS = ("order", "picture", "message", "tick")
@@ -55,10 +61,10 @@ def memory_mib(pid: int) -> float:
         return 0.0
 
 
-def _metrics(member: MemberProcess) -> bytes:
+def _metrics(member: ServerProcess) -> bytes:
     """Return a member's metrics page, or why there is none."""
     try:
-        with urllib.request.urlopen(f"{member.client_url}/metrics", timeout=5) as answer:
+        with urllib.request.urlopen(f"{member.client_url}/metrics", timeout=5, context=member.context) as answer:
             page: bytes = answer.read()
             return page
     except OSError as error:
@@ -68,7 +74,7 @@ def _metrics(member: MemberProcess) -> bytes:
 class Program:
     """A process of the soak, with its log in a directory."""
 
-    def __init__(self, name: str, directory: Path, *arguments: str) -> None:
+    def __init__(self, name: str, directory: Path, *arguments: str, env: Mapping[str, str] | None = None) -> None:
         self.name = name
         self.log = directory / f"{name}.log"
         with self.log.open("wb") as log:
@@ -77,6 +83,7 @@ class Program:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
+                env={**os.environ, **(env or {})},
                 start_new_session=True,
             )
         self.pid = self._process.pid
@@ -113,7 +120,7 @@ class Campaign:
     Args:
         seed: Of the order of faults.
         sabotage: What one of the fleet does wrong on purpose, see :data:`tests.campaigns.soak.fleet.SABOTAGES`.
-        program: The servers.
+        on_etcd: Whether the servers are genuine etcd, without TLS or authentication.
         say: Gets a line for each fault.
     """
 
@@ -122,30 +129,31 @@ class Campaign:
         seed: int,
         *,
         sabotage: str = "",
-        program: Sequence[str] = OURS,
+        on_etcd: bool = False,
         say: Callable[[str], None] = print,
     ) -> None:
         self.record = Record()
         self._rng = Random(seed)
         self._sabotage = sabotage
         self._say = say
-        self._cluster = ClusterProcesses(program, args=RETENTION)
+        self._on_etcd = on_etcd
         self._stack = ExitStack()
         self._fleet: dict[str, Program] = {}
         self._web: Program
         self._traffic: Traffic
-        self._kv: Client
+        self._root: Client
+        self._cluster: ClusterProcesses | SecuredCluster
+        self._members: list[Member]
+        self._users: dict[str, dict[str, str]]
 
     def __enter__(self) -> Self:
         try:
             self._directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="soak-")))
-            self._stack.enter_context(self._cluster)
-            self._web = self._start("web", "tests.campaigns.soak.web", self._cluster.endpoints)
+            self._start_cluster()
+            self._web = self._start("web", "web")
             for name in FLEET:
                 sabotage = self._sabotage if name == FLEET[0] else ""
-                self._fleet[name] = self._start(
-                    name, "tests.campaigns.soak.fleet", self._cluster.endpoints, name, sabotage
-                )
+                self._fleet[name] = self._start(name, "fleet", name, sabotage)
         except BaseException:
             self._stack.close()
             raise
@@ -154,8 +162,22 @@ class Campaign:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def _start(self, name: str, *arguments: str) -> Program:
-        program = Program(name, self._directory, *arguments)
+    def _start_cluster(self) -> None:
+        """Start the members, and find the environment variables with which each user connects."""
+        if self._on_etcd:
+            self._cluster = self._stack.enter_context(ClusterProcesses(GENUINE, args=RETENTION))
+            self._members = list(self._cluster.members.values())
+            self._users = {
+                name: {"ETCDCTL_ENDPOINTS": self._cluster.endpoints} for name in ("root", *roles.SERVICE_FLAGS)
+            }
+        else:
+            self._cluster = self._stack.enter_context(SecuredCluster(self._directory, args=RETENTION))
+            self._members = list(self._cluster)
+            self._users = {"root": self._cluster.root_env, **roles.create_users(self._cluster)}
+
+    def _start(self, name: str, module: str, *arguments: str) -> Program:
+        """Start a module of this package, as the user who is named after it."""
+        program = Program(name, self._directory, f"{__package__}.{module}", *arguments, env=self._users[module])
         self._stack.callback(program.kill)
         return program
 
@@ -168,10 +190,11 @@ class Campaign:
             HistoryError: a promise was broken; says which ones.
         """
         async with (
-            Client(self._cluster.endpoints, namespace=NAMESPACE) as self._kv,
-            Registry(self._kv).discover("shop") as shop,
+            Client.from_env(self._users["root"], timeout=PATIENCE_SECONDS) as self._root,
+            Client.from_env(self._users["traffic"], namespace=NAMESPACE) as kv,
+            Registry(kv).discover("shop") as shop,
         ):
-            self._traffic = Traffic(self._kv, self.record, shop)
+            self._traffic = Traffic(kv, self.record, shop)
             background = [asyncio.create_task(self._traffic.collect()), asyncio.create_task(self._measure())]
             giving = asyncio.create_task(self._traffic.give())
             try:
@@ -189,6 +212,7 @@ class Campaign:
                 for task in (*background, giving):
                     task.cancel()
                 await asyncio.wait({*background, giving})
+        self.record.broken += self._denials()
         if found := self.record.check():
             text = [f"{len(found)} broken promises", *found[:20], str(self.record), *self._logs()]
             raise HistoryError("\n".join(text))
@@ -215,6 +239,14 @@ class Campaign:
         for program in self._fleet.values():
             self.record.read_log(program.name, program.log.read_text(errors="replace"))
 
+    def _denials(self) -> list[str]:
+        """Return each program's first denied request. One in the background is only logged, and stops nothing."""
+        found = []
+        for program in (*self._fleet.values(), self._web):
+            if denial := re.search(r".*permission denied.*", program.log.read_text(errors="replace")):
+                found.append(f"the role of {program.name} lacks a permission: {denial[0]}")
+        return found
+
     async def _end(self) -> None:
         """Stop all programs as a deployment does."""
         programs = (*self._fleet.values(), self._web)
@@ -233,11 +265,11 @@ class Campaign:
     def _logs(self) -> Iterator[str]:
         """Keep the logs of a soak that failed, and yield the end of each."""
         kept = Path(tempfile.mkdtemp(prefix="soak-failed-"))
-        shutil.copytree(self._directory, kept, dirs_exist_ok=True)
         for member in self._members:
-            shutil.copy(member.log_path, kept / f"{member.name}.log")
             member.kill()
-            shutil.copytree(member.data_dir, kept / f"{member.name}.data")
+            shutil.copy(member.log_path, kept / f"{member.name}.log")
+            shutil.copytree(member.data_dir, kept / member.name)
+        shutil.copytree(self._directory, kept, dirs_exist_ok=True)
         yield f"all logs and the members' data are in {kept}"
         for program in (*self._fleet.values(), self._web):
             yield f"--- {program.name}\n{program.log.read_text(errors='replace')[-3000:]}"
@@ -255,10 +287,6 @@ class Campaign:
             await asyncio.sleep(MEMORY_SECONDS)
 
     # faults
-
-    @property
-    def _members(self) -> list[MemberProcess]:
-        return list(self._cluster.members.values())
 
     async def _storm(self, seconds: float) -> None:
         """One fault after the other, each kind at least once; the cluster restarts after a third and two thirds."""
@@ -304,18 +332,21 @@ class Campaign:
         """Make sure that all members have the same keys and the same history, as far as none has compacted it."""
         for _ in range(COMPARISONS):
             revision = await self._revision()
-            for member in self._members:
-                async with Client(member.endpoint) as client:
-                    await client.range("none", timeout=PATIENCE_SECONDS)  # linearizable: it has that revision now
-            hashes = {member.name: await asyncio.to_thread(hash_of, member, revision) for member in self._members}
-            if len({compacted for _, compacted in hashes.values()}) == 1:
+            hashes = {member.name: await self._hash_of(member, revision) for member in self._members}
+            if len({one.compact_revision for one in hashes.values()}) == 1:
                 if len(set(hashes.values())) > 1:
                     raise StoppedError(f"the members differ at revision {revision} after {what}: {hashes}")
                 return
         raise StoppedError(f"the members did not compact alike after {what}")
 
+    async def _hash_of(self, member: ServerProcess, revision: int) -> KvHash:
+        variables = self._users["root"] | {"ETCDCTL_ENDPOINTS": member.client_url}
+        async with Client.from_env(variables, timeout=PATIENCE_SECONDS) as client:
+            await client.range("none")  # linearizable: it has that revision now
+            return await client.maintenance.hash_kv(revision=revision)
+
     async def _revision(self) -> int:
-        return (await self._kv.range("none", timeout=PATIENCE_SECONDS)).revision
+        return (await self._root.range("none")).revision
 
     @contextmanager
     def _outage(self) -> Iterator[None]:
@@ -325,18 +356,18 @@ class Campaign:
 
     async def _kill_leader(self) -> str:
         with self._outage():
-            leader = await asyncio.to_thread(self._leader)
+            leader = await self._leader()
             leader.kill()
             await self._all_go_on("the leader's end")
         await asyncio.to_thread(leader.start)
         return f"{leader.name}, which led, was killed"
 
-    def _leader(self) -> MemberProcess:
+    async def _leader(self) -> Member:
         while True:
             for member in self._members:
-                if leads(member):
+                if (await self._root.maintenance.status(member.endpoint)).is_leader:
                     return member
-            time.sleep(0.1)
+            await asyncio.sleep(0.1)
 
     async def _restart_cluster(self) -> str:
         with self._outage():

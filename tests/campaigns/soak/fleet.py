@@ -1,9 +1,9 @@
 """A worker process of the soak: every kind of loop that a program runs, on one client.
 
-    python -m tests.campaigns.soak.fleet ENDPOINTS NAME [SABOTAGE]
+    python -m tests.campaigns.soak.fleet NAME [SABOTAGE]
 
-SIGTERM ends it as a deployment does. SIGUSR1 has it fork a child that goes on with what it inherits. A loop that ends
-by itself ends the process with an exit code, which the judge sees.
+The environment names the cluster and the user. SIGTERM ends it as a deployment does. SIGUSR1 has it fork a child that
+goes on with what it inherits. A loop that ends by itself ends the process with an exit code, which the judge sees.
 """
 
 from __future__ import annotations
@@ -241,10 +241,10 @@ class Fleet:
         await self._cron.done()
 
 
-async def main(endpoints: str, name: str, sabotage: str = "") -> None:
+async def main(name: str, sabotage: str = "") -> None:
     """Run until SIGTERM."""
     stacks.write_on_signal(asyncio.get_running_loop())
-    async with Client(endpoints, namespace=NAMESPACE) as kv:
+    async with Client.from_env(namespace=NAMESPACE) as kv:
         await Fleet(kv, name, sabotage).run()
 
 

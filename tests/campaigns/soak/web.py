@@ -1,10 +1,10 @@
 """The web service of the soak: blocking code, prefork, as ``gunicorn --preload`` runs a Flask program.
 
-    python -m tests.campaigns.soak.web ENDPOINTS
+    python -m tests.campaigns.soak.web
 
 Everything is opened before the fork, and used by three workers. Each registers itself, and takes orders:
 ``POST /<name>`` puts one into the queue, and answers with what the worker knows (:class:`Reply`). SIGTERM ends the
-service.
+service. The environment names the cluster and the user.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ class Reply(TypedDict):
 class Shop:
     """What the workers inherit."""
 
-    def __init__(self, endpoints: str) -> None:
-        self.kv = Client(endpoints, namespace=NAMESPACE)
+    def __init__(self) -> None:
+        self.kv = Client.from_env(namespace=NAMESPACE)
         self.config = HotConfig(self.kv, CONFIG, model=Settings, default=Settings())
         self.numbers = IdSequence(self.kv, "ids/orders", block=10)
         self.orders = Queue(self.kv, "orders")
@@ -106,9 +106,9 @@ def serve(shop: Shop) -> None:
     server.server_close()
 
 
-def main(endpoints: str) -> int:
+def main() -> int:
     """Fork the workers, and wait for their end; one that ends by itself ends the service."""
-    shop = Shop(endpoints)
+    shop = Shop()
     shop.open()
     workers = []
     for _ in range(WORKERS):
@@ -148,4 +148,4 @@ def main(endpoints: str) -> int:
 
 if __name__ == "__main__":
     logging.basicConfig(format="%(asctime)s %(process)d %(levelname)s %(name)s %(message)s", level=logging.INFO)
-    sys.exit(main(sys.argv[1]))
+    sys.exit(main())
