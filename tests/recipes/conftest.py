@@ -4,7 +4,8 @@ Each file has its own servers, and each test its own namespace. Leases belong to
 before each test.
 
 With ``RECIPES_THROUGH_GRPC_PROXY=1`` in the environment both are reached through ``etcd grpc-proxy``, and only tests
-that come to it run.
+that come to it run. With ``RECIPES_AS_USER=simple`` or ``jwt``, the same tests run as a user whose tokens of that kind
+expire; see :mod:`tests.support.as_user`.
 """
 
 from __future__ import annotations
@@ -14,17 +15,23 @@ import itertools
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import pytest
 import pytest_asyncio
 
+from kvserver.config import Config
 from recipes import Client
 from recipes.testing import EmbeddedCluster, EmbeddedNode
 from recipes.testing.plugin import kv_cluster
 from tests.recipes.leases import in_use, revoke_all
 from tests.released.checkout import V0_1, checkout
+from tests.support import as_user
+from tests.support.as_user import RECIPES_TOKENS
 from tests.support.etcd import ETCDCTL, GenuineEtcd
 from tests.support.grpcproxy import GrpcProxy
 from tests.support.processes import free_port
@@ -39,23 +46,59 @@ def not_through_proxy(reason: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(THROUGH_PROXY, reason=f"etcd grpc-proxy {reason}")
 
 
+NOT_AS_USER = {
+    # These log in with a password that only a server without authentication accepts.
+    "test_client_fails_over_from_a_member_that_rejects_every_request",
+    "test_kvctl_fails_over_from_a_member_that_rejects_every_request",
+    # Only root may hash or defragment the store.
+    "test_maintenance_status_and_hash_reflect_writes",
+    # The older release's process has a path of its own, so it does not log in.
+    "test_older_and_current_releases_exchange_messages_in_the_same_consumer_group",
+    # A client with a login skips the checks for unserved tasks, which read beyond a service's role.
+    "test_producer_warns_once_when_its_jobs_queue_up_without_a_worker",
+    "test_renamed_task_is_reported_apart_from_one_whose_pool_is_down",
+    "test_jobs_of_a_task_that_became_a_cron_job_are_reported",
+}
+"""The tests that ``RECIPES_AS_USER`` leaves out."""
+
 _numbers = itertools.count(1)
 
 
+def _is_left_out(item: pytest.Item) -> bool:
+    if RECIPES_TOKENS and getattr(item, "originalname", "") in NOT_AS_USER:
+        return True
+    return "endpoint" not in getattr(item, "fixturenames", ())
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Through the proxy, run only the tests that come to it."""
-    if THROUGH_PROXY:
+    """Through the proxy or as a user, run only the tests that use the fixture ``endpoint``."""
+    if THROUGH_PROXY or RECIPES_TOKENS:
         here = Path(__file__).parent
-        others = {
-            item for item in items if here in item.path.parents and "endpoint" not in getattr(item, "fixturenames", ())
-        }
+        others = {item for item in items if here in item.path.parents and _is_left_out(item)}
         config.hook.pytest_deselected(items=list(others))
         items[:] = [item for item in items if item not in others]
 
 
+@pytest.fixture(scope="module", autouse=bool(RECIPES_TOKENS))
+def _logged_in() -> Iterator[None]:
+    """Clients act as the user, except when a test compacts, which only root may do."""
+    compact = Client.compact
+
+    async def compact_as_root(client: Client, *args: Any, **options: Any) -> Any:
+        endpoints = [str(endpoint) for endpoint in client.endpoints]
+        async with Client(endpoints, timeout=30, user="root", password=as_user.PASSWORD) as root:
+            return await compact(root, *args, **options)
+
+    with as_user.logged_in(), mock.patch.object(Client, "compact", compact_as_root):
+        yield
+
+
 @pytest.fixture(scope="module")
 def _shared_etcd() -> Iterator[GenuineEtcd]:
-    with GenuineEtcd(args=["--unsafe-no-fsync"]) as process:
+    token_flags = as_user.server_flags(RECIPES_TOKENS) if RECIPES_TOKENS else []
+    with GenuineEtcd(args=["--unsafe-no-fsync", *token_flags]) as process:
+        if RECIPES_TOKENS:
+            as_user.enable_authentication(process.endpoint)
         yield process
 
 
@@ -72,7 +115,17 @@ def etcd(_shared_etcd: GenuineEtcd) -> Iterator[GenuineEtcd]:
 
 @pytest.fixture(scope="module")
 def _shared_node() -> Iterator[EmbeddedNode]:
-    with EmbeddedNode() as embedded:
+    with _node_with_users() if RECIPES_TOKENS else EmbeddedNode() as embedded:
+        yield embedded
+
+
+@contextmanager
+def _node_with_users() -> Iterator[EmbeddedNode]:
+    with ExitStack() as stack:
+        # EmbeddedNode takes no settings, and imports Config when it starts.
+        with mock.patch("kvserver.config.Config", partial(Config, **as_user.server_settings(RECIPES_TOKENS))):
+            embedded = stack.enter_context(EmbeddedNode())
+        as_user.enable_authentication(embedded.endpoint)
         yield embedded
 
 

@@ -13,6 +13,7 @@ from recipes import Client
 from recipes.client.lease_reuse import Spare, SpareLeases
 from recipes.client.transport.keepalive import LeaseKeeper
 from recipes.client.types import LeaseLike, lease_id_of
+from tests.support import as_user
 
 _spare: set[int] = set()
 _keep, _take = SpareLeases.keep, SpareLeases.take
@@ -30,12 +31,17 @@ async def revoke_unannounced(client: Client, lease: LeaseLike) -> None:
 
 def revoke_all(endpoint: str) -> None:
     """Revoke every lease of a server."""
+
+    def headers() -> dict[str, str]:
+        # Each request logs in again, because a token may not last for all of them.
+        return as_user.root_headers(endpoint) if as_user.RECIPES_TOKENS else {}
+
     with closing(HTTPConnection(endpoint, timeout=30)) as gateway:
-        gateway.request("POST", "/v3/lease/leases", b"{}")
+        gateway.request("POST", "/v3/lease/leases", b"{}", headers())
         listed = json.load(gateway.getresponse())
         assert "header" in listed, listed
         for lease in listed.get("leases", ()):
-            gateway.request("POST", "/v3/lease/revoke", json.dumps(lease))
+            gateway.request("POST", "/v3/lease/revoke", json.dumps(lease), headers())
             answer = gateway.getresponse()
             text = answer.read()
             assert answer.status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND), text  # it may have expired meanwhile

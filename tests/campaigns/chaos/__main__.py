@@ -11,6 +11,9 @@ the requests that it holds. Besides the workers' requests, those include a ``put
 ``Limit`` and a request for a lock with ``session=``. A call that has succeeded on another member must not take effect
 again, even after its caller has undone it. etcd executes such requests only some of the time, so the fault is a weaker
 test there.
+
+With ``--tokens``, authentication is on, and the workers log in as a user whose tokens expire within two seconds. There
+is no TLS, because the proxy has to read the requests.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from tests.campaigns.chaos.names import OVERFILLED
 from tests.campaigns.chaos.planted import BUGS
 from tests.campaigns.summary import print_summary
 from tests.released.checkout import V0_4, checkout
+from tests.support.as_user import TOKEN_KINDS
 from tests.support.clusters import OURS
 from tests.support.etcd import newest
 
@@ -40,13 +44,18 @@ def run(options: argparse.Namespace, planted: str = "") -> bool:
     """Run one campaign; return whether it was clean or, with a planted bug, whether the right check failed."""
     program = OURS if options.server == "kvserver" else (newest().etcd,)
     server = "kvserver" if options.server == "kvserver" else f"etcd {newest().version}"
+    if options.tokens:
+        server += f", with users and {'JWT' if options.tokens == 'jwt' else options.tokens} tokens"
     directory = Path(tempfile.mkdtemp(prefix="chaos-"))
     print(
         f"{planted or 'chaos'} on {server}, seed {options.seed}; logs in {directory} stay after a failure", flush=True
     )
     began, cpu_before = time.monotonic(), sum(os.times()[:4])
     library = str(checkout(V0_4)) if options.released else ""
-    history = Campaign(directory, options.seed, program=program, planted=planted, library=library).run(options.seconds)
+    campaign = Campaign(
+        directory, options.seed, program=program, tokens=options.tokens, planted=planted, library=library
+    )
+    history = campaign.run(options.seconds)
     seconds, violations = time.monotonic() - began, history.violations()
     print(history)
     for _, found in groupby(sorted(violations), key=lambda violation: violation.partition(":")[0]):
@@ -75,11 +84,14 @@ def main() -> int:
     )
     parser.add_argument("--seed", type=int, default=int(time.time()) % 100_000, help="of the faults (default: random)")
     parser.add_argument("--server", choices=["kvserver", "etcd"], default="kvserver")
+    parser.add_argument("--tokens", choices=TOKEN_KINDS, default="", help="enable authentication with such tokens")
     parser.add_argument("--planted", nargs="*", choices=BUGS, help="one run for each of these bugs (default: all)")
     parser.add_argument(
         "--released", action="store_true", help="interrupt release 0.4.0, whose overfilled semaphore must be caught"
     )
     options = parser.parse_args()
+    if options.released and options.tokens:
+        parser.error("--released runs without authentication: omit --tokens")
     if options.seconds is None:
         usual = 1800 if options.planted is None else 30
         options.seconds = 60 if options.released else usual

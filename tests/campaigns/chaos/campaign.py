@@ -17,7 +17,7 @@ import shutil
 import signal
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -42,6 +42,7 @@ from tests.campaigns.chaos.names import (
 from tests.campaigns.chaos.proxy import DROPPED, LATE, Fault, Proxy
 from tests.campaigns.chaos.worker import BATCHED, CRASH_EXIT_CODE, PAYLOAD, TTL, item_of, queue_of
 from tests.campaigns.soak.campaign import Program
+from tests.support import as_user
 from tests.support.clusters import OURS, ClusterProcesses
 
 PATIENCE_SECONDS = 120.0
@@ -113,6 +114,8 @@ class Campaign:
         directory: For the logs and the events file.
         seed: Of the faults.
         program: The server.
+        tokens: The kind of token with which the workers log in, see :mod:`tests.support.as_user`. Without it,
+            authentication stays off.
         planted: The name of a bug for the workers, see :mod:`tests.campaigns.chaos.planted`.
         library: A directory with another release of the library, for the interrupted workers. The campaign then does
             not wait for leftovers to go.
@@ -125,6 +128,7 @@ class Campaign:
         seed: int,
         *,
         program: Sequence[str] = OURS,
+        tokens: str = "",
         planted: str = "",
         library: str = "",
         workers: Sequence[tuple[str, str]] = WORKERS,
@@ -134,12 +138,14 @@ class Campaign:
         self._directory = directory
         self._seed = seed
         self._planted = planted
-        self._cluster = ClusterProcesses(program)
+        self._tokens = tokens
+        self._cluster = ClusterProcesses(program, args=as_user.server_flags(tokens) if tokens else ())
         self._members = list(self._cluster.members.values())
         self._proxy = Proxy([member.endpoint for member in self._members])
         # A write whose connection breaks has an unknown outcome and no order, so these connections are only slow.
         self._slow_proxy = Proxy([member.endpoint for member in self._members])
-        self._kv = Client(self._cluster.endpoints, timeout=PATIENCE_SECONDS)
+        root = {"user": "root", "password": as_user.PASSWORD} if tokens else {}
+        self._kv = Client(self._cluster.endpoints, timeout=PATIENCE_SECONDS, **root)
         self._rng = Random(seed)
         self._service_rng = Random(f"{seed}-{SERVICE}")
         self._services = [slot for slot, (role, _) in enumerate(workers) if role == SERVICE]
@@ -155,7 +161,9 @@ class Campaign:
     def run(self, seconds: float) -> History:
         """Inject faults for at least so long and at least one round, let the work finish, and return the evidence."""
         self._events.touch()
-        with self._cluster:
+        with self._cluster, as_user.logged_in() if self._tokens else nullcontext():
+            if self._tokens:
+                as_user.enable_authentication(self._members[0].endpoint)
             try:
                 asyncio.run(self._run(seconds))
             finally:

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_locks_queues_elections_and_cron_keep_their_guarantees_under_faults(tmp_path: Path) -> None:
-    history = Campaign(tmp_path, seed=1, workers=FEW_WORKERS).run(seconds=0)
+    history = Campaign(tmp_path, seed=1, tokens="simple", workers=FEW_WORKERS).run(seconds=0)
     assert not history.violations(), "\n".join([*history.violations()[:20], str(history), f"logs in {tmp_path}"])
 
 

@@ -196,7 +196,13 @@ CAMPAIGNS = [
     Step(
         "chaos",
         "The recipes keep their guarantees under faults",
-        "python -m tests.campaigns.chaos --seconds 300 --seed 7",
+        "python -m tests.campaigns.chaos --seconds 300 --seed 7 --tokens simple",
+        Lane.BUSY,
+    ),
+    Step(
+        "chaos-jwt",
+        "The recipes also keep their guarantees when tokens expire while in use",
+        "python -m tests.campaigns.chaos --seconds 300 --seed 7 --tokens jwt",
         Lane.BUSY,
     ),
     Step(
@@ -206,6 +212,7 @@ CAMPAIGNS = [
         Lane.BUSY,
         needs=("go",),
     ),
+    Step("as-user", "The recipes' tests pass for a user whose simple or JWT tokens expire", "make test-as-user"),
     Step(
         "network",
         "The recipes recover from network faults within seconds",

@@ -1,0 +1,1 @@
+"""The directory that :mod:`tests.support.as_user` puts on the path of child processes."""
