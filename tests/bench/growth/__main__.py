@@ -16,6 +16,7 @@ from tests.bench.growth import channel_layer, discovery, locks, pubsub, settings
 from tests.bench.growth.row import FACTOR, Row
 from tests.bench.growth.trial import Trial
 from tests.campaigns.engine_model import seams
+from tests.campaigns.summary import print_summary
 
 TABLES = (discovery, locks, pubsub, settings, channel_layer, users)
 
@@ -55,6 +56,7 @@ def main() -> int:
     with TemporaryDirectory() as folder:
         seams.install()
         missed = [row for row, prefixes in rows if not check(row, prefixes, Path(folder))]
+    print_summary(f"{len(rows)} operations at two sizes, with narrow roles; {len(missed)} exceeded their limits")
     return int(bool(missed))
 
 

@@ -288,6 +288,12 @@ CAMPAIGNS = [
         Lane.BUSY,
     ),
     Step(
+        "growth",
+        "With ten times the data, no operation's cost grows beyond its stated limit",
+        "python -m tests.bench.growth",
+        Lane.SIMULATED,
+    ),
+    Step(
         "soak",
         "Under lasting faults, an application loses no work and its memory stays level",
         "python -m tests.campaigns.soak --seconds 600 --seed 7",
