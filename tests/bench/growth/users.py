@@ -132,7 +132,7 @@ ROWS = [
     Row("add a user and a role", "watches", 50, beside(open_watches, adding_user)),
     Row("revoke a permission", "watches", 50, beside(open_watches, revoking), LINEAR),
     Row("put and get", "permissions of the role", 30, beside(add_permissions, writing)),
-    Row("grant a permission", "permissions of the role", 30, beside(add_permissions, granting)),
+    Row("grant a permission", "permissions of the role", 30, beside(add_permissions, granting), LINEAR),
     Row("put and get", "users", 20, beside(add_users, writing)),
     Row("log in and get", "users", 20, beside(add_users, logging_in)),
     Row("add a user and a role", "users", 20, beside(add_users, adding_user)),
