@@ -1,4 +1,4 @@
-"""The right column of the migration table in docs/etcd-client.md runs, and does what the left one does."""
+"""The right column of each migration table in docs/etcd-client.md runs, and does what the left one does."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from recipes import sync
-from recipes.sync import Client, Put, Version
+from recipes.sync import Client, Election, Put, Session, Version
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "etcd-client.md"
 
@@ -28,9 +28,22 @@ CHECKS = {
 }
 """By python-etcd3 method: what holds after its row has run, or in place of the row's ``...``."""
 
+KAZOO_CHECKS = {
+    "zk.create": "assert kv.get('workers/7').lease_id == session.lease_id",
+    "DataWatch": "kv.put('mode', 'fast'); assert events.next(timeout=30).text == 'fast'",
+    "ChildrenWatch": "assert list(workers) == ['workers/7']",
+    "Party": "assert [item.key for item in kv.range('groups/', prefix=True)] == ['groups/crawlers/ada']",
+    "Election": "assert terms",
+}
+"""The same for each row of the table for kazoo, by the name that begins it."""
+
+
+def section(heading: str) -> str:
+    return PAGE.read_text().partition(f"\n## {heading}")[2].partition("\n## ")[0]
+
 
 def test_every_code_example_in_the_etcd3_migration_guide_runs(endpoint: str, namespace: str) -> None:
-    rows = re.findall(r"(?m)^\| `.*?\.(\w+)\(.*` \| `(.*)` \|$", PAGE.read_text())
+    rows = re.findall(r"(?m)^\| `.*?\.(\w+)\(.*` \| `(.*)` \|$", section("Migrate from python-etcd3"))
     assert {method for method, _ in rows} == set(CHECKS)
     with ExitStack() as stack:
         connect = partial(Client, namespace=namespace, timeout=30)
@@ -42,3 +55,24 @@ def test_every_code_example_in_the_etcd3_migration_guide_runs(endpoint: str, nam
         }
         for method, code in rows:
             exec(code.replace("...", CHECKS[method]) if "..." in code else f"{code}\n{CHECKS[method]}", names)
+
+
+def test_every_code_example_in_the_kazoo_migration_guide_runs(endpoint: str, namespace: str) -> None:
+    rows = re.findall(r"(?m)^\| `([\w.]+)\(.*` \| `(.*)` \|$", section("Migrate from kazoo"))
+    assert {name for name, _ in rows} == set(KAZOO_CHECKS)
+    with Client(endpoint, namespace=namespace, timeout=30) as kv, Session(kv, ttl=600) as session:
+        terms, elections = [], []
+
+        def election(*arguments) -> Election:
+            elections.append(Election(*arguments))
+            return elections[-1]
+
+        def plan(leadership) -> None:
+            terms.append(leadership.fencing_token)
+            elections[-1].stop()
+
+        names = {name: getattr(sync, name) for name in sync.__all__}
+        names |= {"kv": kv, "session": session, "Election": election, "plan": plan, "terms": terms}
+        for name, code in rows:
+            check = KAZOO_CHECKS[name]
+            exec(code.replace("...", check) if "..." in code else f"{code}\n{check}", names)
