@@ -138,7 +138,7 @@ examples/applications#one-file-with-django: examples/index#other-programs
 examples/applications#workers-that-report-progress: examples/index#other-programs
 examples/applications#one-file-with-fastapi: how-to/use-with-web-frameworks#fastapi
 explanation/comparison#how-fast: explanation/speed
-explanation/comparison#libraries-and-the-servers-that-they-need: which-tool#feature-matrix
+explanation/comparison#libraries-and-the-servers-that-they-need: which-tool#zookeeper-with-kazoo
 explanation/comparison#servers-with-discovery-and-configuration: which-tool#consul-and-nacos
 explanation/comparison#what-is-missing-here: which-tool#limitations
 explanation/guarantees#in-a-failure: explanation/guarantees#failover-and-network-partitions
@@ -286,6 +286,7 @@ reference/config#what-update-and-publish-store: reference/config-documents#what-
 reference/config#yaml-values: reference/config-documents#yaml-values
 reference/conventions#base-classes: reference/index#conventions
 reference/conventions#names-arguments-and-timeouts: reference/index#conventions
+reference/discovery#example: tutorials/discover-services
 reference/discovery#services: reference/discovery#registry-classes
 reference/flags#flags-of-etcd-that-are-accepted-and-change-nothing: reference/server#flags
 reference/flags#not-supported-yet-and-refused: reference/server#flags
@@ -409,6 +410,7 @@ tutorials/use-a-database#test-both-services: how-to/test-your-code#test-two-serv
 versions#report-a-fault: versions#report-a-bug
 versions#upgrade: how-to/upgrade-a-cluster
 which-tool#consul: which-tool#consul-and-nacos
-which-tool#libraries-and-the-servers-that-they-need: which-tool#feature-matrix
+which-tool#feature-matrix: which-tool#zookeeper-with-kazoo
+which-tool#libraries-and-the-servers-that-they-need: which-tool#zookeeper-with-kazoo
 which-tool#servers-with-discovery-and-configuration: which-tool#consul-and-nacos
 which-tool#what-is-missing-here: which-tool#limitations

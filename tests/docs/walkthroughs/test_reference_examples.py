@@ -1,4 +1,4 @@
-"""Each page of the API reference begins with an example, which prints what the page shows."""
+"""A page of the API reference begins with an example that prints what the page shows, unless it has a tutorial."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough
 
 pytestmark = MARKS
 
+WITHOUT_EXAMPLE = {"index.md", "discovery.md"}
+
 
 def examples() -> Iterator[tuple[str, str | None]]:
     """Yield each page that documents the library's API, once for each form of its example."""
     for page in sorted(REFERENCE.glob("*.md")):
-        if page.name != "index.md" and any(name.startswith("recipes.") for name in documented(page)):
+        if page.name not in WITHOUT_EXAMPLE and any(name.startswith("recipes.") for name in documented(page)):
             forms = sorted({block["form"] for block in LABELLED.finditer(page.read_text()) if block["form"]})
             yield from ((page.name, form) for form in forms or [None])
 
