@@ -11,9 +11,9 @@ from __future__ import annotations
 import copy
 import dataclasses
 import json
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import PurePath
 from typing import Any, Generic, NamedTuple, TypeVar, cast, get_origin
@@ -86,7 +86,7 @@ _ANY: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(Any)
 _EXTRA_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 
 _UNBATCHED_FIELDS_MAX = 10
-"""More unknown fields than this are checked in batches, because each check validates the whole document twice."""
+"""More unknown fields than this are checked in batches, because each check validates the whole document."""
 
 _WARNING_CHECKS_MAX = 50
 """If a validator reads a name that occurs more often, a reload does not look for the places where it is ignored."""
@@ -359,7 +359,7 @@ class Binding(Generic[Model]):
         for value in (None, "another value"):
             variants.append(variant := copy.deepcopy(merged))
             cast("dict[str, Json]", field_at(variant, path[:-1]))[path[-1]] = value
-        return not all(self._is_the_same(merged, variant) for variant in variants)
+        return not all(map(self._comparison_with(merged), variants))
 
     def ignored_fields(self, plain: Json, merged: Json, *, is_exhaustive: bool = True) -> dict[Path, str]:
         """Map each ignored field of a document to the closest known name, or "".
@@ -376,14 +376,15 @@ class Binding(Generic[Model]):
         unknown = {path: meant for path, meant in self._root.unknown_fields(plain) if has_field(merged, path)}
         if not unknown:
             return {}
+        is_the_same = self._comparison_with(merged)
         ignored: set[Path] = set()
         for batch, may_be_alias in self._batches(unknown, merged):
             # If a validator sorts by a name, removing it everywhere may keep the order, unlike removing it in places.
             removals = (batch, batch[::2])
-            if len(batch) > 1 and all(self._is_the_same(merged, without_fields(merged, paths)) for paths in removals):
+            if len(batch) > 1 and all(is_the_same(without_fields(merged, paths)) for paths in removals):
                 ignored.update(batch)
             elif is_exhaustive or may_be_alias or len(batch) <= _WARNING_CHECKS_MAX:
-                ignored.update(path for path in batch if self._is_the_same(merged, with_field(merged, path, None)))
+                ignored.update(path for path in batch if is_the_same(with_field(merged, path, None)))
         return {path: meant for path, meant in unknown.items() if path in ignored}
 
     def _batches(self, unknown: Collection[Path], merged: Json) -> list[tuple[list[Path], bool]]:
@@ -403,12 +404,18 @@ class Binding(Generic[Model]):
                     batches.setdefault((name, kind.declares(name)), []).append((*path, name))
         return [(batch, is_declared) for (_, is_declared), batch in batches.items()]
 
-    def _is_the_same(self, valid: Json, changed: Json) -> bool:
-        """Return whether ``changed`` validates to the same configuration as ``valid``."""
-        try:
-            return self._validated(valid) == self._validated(changed)
-        except Exception:  # validators can raise anything; the data is invalid without the field
-            return False
+    def _comparison_with(self, valid: Json) -> Callable[[Json], bool]:
+        """Return a function that checks whether other data validates to the same configuration as ``valid``."""
+        model = cache(partial(self._validate, valid))
+
+        def is_the_same(changed: Json) -> bool:
+            try:
+                # Generated defaults are restored each time, since list items are matched with the last data seen.
+                return self._validated(valid, model()) == self._validated(changed)
+            except Exception:  # validators can raise anything; the data is invalid without the field
+                return False
+
+        return is_the_same
 
     def _validated(self, plain: Json, model: Model | None = None) -> Model:
         model = self._validate(plain) if model is None else model

@@ -75,7 +75,19 @@ def test_repeated_name_takes_a_few_validations(document: Any, unknown: int) -> N
             validated()
 
     assert len(load(document, Counted).unknown_fields) == unknown
-    assert validated.call_count <= 5
+    assert validated.call_count <= 4
+
+
+def test_unchanged_document_is_validated_once_for_all_its_unknown_fields() -> None:
+    validated = Mock()
+
+    class Counted(Hosting):
+        def model_post_init(self, context: object) -> None:
+            validated()
+
+    document: Any = {f"unknown{number}": 1 for number in range(10)}
+    assert len(Binding("c", Counted, "json").ignored_fields(document, document)) == 10
+    assert validated.call_count == 1 + 10
 
 
 def test_misspelt_field_is_reported_among_many_other_names() -> None:
