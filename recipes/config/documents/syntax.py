@@ -43,6 +43,7 @@ _COMMON_TAG = re.compile(r"!!python/.*|!(include\w*|import|env|env_var|secret|va
 _COMMENT = re.compile(r"[#;!]")
 _SECTION = re.compile(r"\[[\w .:\"/-]+\]")
 _ASSIGNMENT = re.compile(r"(export\s+)?(?P<name>[\w.\[\]-]+)\s*=")
+_YAML_START = re.compile(r"(?:\s|#.*+)*+(---|-|%YAML|\w[\w ./-]*+:)(\s|$)")
 
 
 def foreign_format(text: str) -> str:
@@ -78,11 +79,16 @@ def _is_toml(text: str) -> bool:
 
 
 def json_mistake(text: str) -> str:
-    """Describe a common mistake in invalid JSON, with its line number. Return "" if none is found.
+    """Describe a common mistake in invalid JSON. Return "" if none is found.
 
     >>> json_mistake('{"url": "http://db",\\n}')
     'line 1 has a trailing comma, which JSON does not allow: remove it'
     """
+    if _YAML_START.match(text):
+        return (
+            "it looks like YAML, but is read as JSON, which is the format of a key without an extension: "
+            "convert it to JSON, or use a key that ends in .yaml"
+        )
     bare = _TEXT.sub('""', text)
     for pattern, mistake in _NOT_JSON:
         if found := pattern.search(bare):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pydantic
 import pytest
 
 from recipes import Client, ConfigInvalidError, ConfigStore, HotConfig
+from recipes.config.documents.document import read_document
 from tests.recipes.tools.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 
 __all__ = ["kvctl"]
@@ -103,6 +105,28 @@ async def test_config_publish_rejects_a_file_extension_that_differs_from_the_key
     assert "publish it as config/app.yaml" in told
     assert await kv.get("config/app") is None
     await kvctl("config", "publish", "config/app", str(path), "--format", "yaml")
+
+
+@pytest.mark.parametrize("start", ["", "---\n", "# Don't ask\r\n\r\n", "db:\n  host: main\n"])
+async def test_yaml_under_a_key_without_an_extension_is_named(kv: Client, kvctl: Kvctl, start: str) -> None:
+    document = f"{start}pool_size: 7\n"
+    advice = "looks like YAML, .* a key without an extension: convert it to JSON, or use a key that ends in .yaml"
+    assert re.search(advice, await kvctl("config", "publish", "c", stdin=document, code=1))
+    await kv.put("c", document)
+    with pytest.raises(ConfigInvalidError, match=advice):
+        await HotConfig(kv, "c", model=Settings).open()
+
+    for key, corrected in (("c", '{"pool_size": 7}'), ("c.yaml", document)):
+        await kvctl("config", "publish", key, stdin=corrected)
+        async with HotConfig(kv, key, model=Settings) as config:
+            assert config.current.pool_size == 7
+
+
+@pytest.mark.parametrize("document", ["{pool_size: 7}", '"pool_size": 7', "# note: x\n{}", "-x", "redis://cache"])
+async def test_other_invalid_json_is_not_called_yaml(document: str) -> None:
+    with pytest.raises(ValueError, match=r"line \d") as caught:
+        read_document(document, "json")
+    assert "YAML" not in str(caught.value)
 
 
 async def test_config_publish_error_names_curly_quotes(kvctl: Kvctl) -> None:
