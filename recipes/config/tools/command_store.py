@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 
@@ -107,7 +107,7 @@ class CommandStore(ConfigStore):
         """Return a warning if the readers use the other layout, or ""."""
         return self._other_layout(await self._read(None))
 
-    def _layer_effects(self, head: Head, related: Related, document: str, named: Collection[Path] = ()) -> list[str]:
+    def _layer_effects(self, head: Head, related: Related, document: str, named: Mapping[Path, Json]) -> list[str]:
         """Also say what only the application's validators can decide. A program that edits does not log that."""
         doubts = []
         if named and has_marks(head.schema, PARSED_MARK):

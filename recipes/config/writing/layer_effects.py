@@ -8,7 +8,7 @@ The warnings need the stored schemas, and permission to read the other documents
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from recipes.client.types import Json
@@ -31,13 +31,14 @@ class Edit(NamedTuple):
     Attributes:
         before: The stored data, or None.
         after: The new data.
-        named: The fields that the user has set or unset. There are none if the whole document is replaced.
+        named: The fields that the user has set or unset. There are none if the whole document is replaced. Each maps
+            to the value that the user has passed if ``after`` may have only a part of it, and otherwise to None.
         blank: The fields of a YAML document that have nothing after the colon.
     """
 
     before: Json
     after: Json
-    named: Collection[Path]
+    named: Mapping[Path, Json]
     blank: Collection[Path]
 
 
@@ -130,9 +131,16 @@ class _Effects:
         if mapping is None:  # The whole mapping is left to the base.
             return False
         if self._edit.named:
-            return self._is_named(entry)
+            # An update does not store an entry that the caller passes unchanged, so that it still follows the base.
+            return self._is_named(entry) and not self._is_passed(entry)
         is_emptied = mapping == {} and _value(self._old, entry[:-1]) != {}
         return is_emptied or has_field(self._old, entry)
+
+    def _is_passed(self, entry: Path) -> bool:
+        """Return whether the caller has passed an entry. TOML omits a null, which then counts as a removal."""
+        is_null = _value(self._new_result, entry) is None
+        places = [(self._edit.named.get(entry[:end]), entry[end:]) for end in range(len(entry))]
+        return any(has_field(*place) and (is_null or field_at(*place) is not None) for place in places)
 
     # edits that do more than they say
 

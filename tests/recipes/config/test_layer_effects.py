@@ -107,6 +107,58 @@ async def test_programs_warn_of_an_entry_that_a_base_still_supplies(
     assert caplog.text.count(SURVIVES) == 3
 
 
+class Features(BaseModel):
+    flags: dict[str, Flag | None] = Field({}, validation_alias="featureFlags")
+
+
+class Site(BaseModel):
+    features: Features = Features()
+    servers: dict[int, Server] = {}
+
+
+@pytest.mark.parametrize("key", ["c", "c.yaml", "c.toml"])
+@pytest.mark.parametrize("form", ["mapping", "object", "publish"])
+async def test_adding_an_entry_does_not_warn_of_the_entries_that_a_base_supplies(
+    kv: Client, caplog: pytest.LogCaptureFixture, key: str, form: str
+) -> None:
+    flags = {"cart": {"enabled": True}, 'a "quoted" name': {}, "retired": None}
+    await kv.put("common", {"features": {"featureFlags": flags}, "servers": {"1": {"port": 2}}})
+    async with HotConfig(kv, key, model=Site, base="common", default=Site()) as settings:
+        current = settings.current
+        features = current.features.model_copy(update={"flags": current.features.flags | {"search": Flag(True)}})
+        servers = current.servers | {2: Server(port=3)}
+        if form == "mapping":
+            await settings.update({"features.flags": features.flags}, servers=servers)
+        elif form == "object":
+            await settings.update(features=features, servers=servers)
+        else:
+            await settings.publish(Site(features=features, servers=servers))
+        current = await settings.wait_for(lambda now: 2 in now.servers, timeout=SECONDS)
+    assert list(current.features.flags) == [*flags, "search"]
+    assert "cart" not in (await ConfigStore(kv, key).current()).document
+    assert "still supplies" not in caplog.text
+
+
+async def test_update_warns_only_of_the_entry_that_it_removes(
+    kv: Client, config: Kvctl, caplog: pytest.LogCaptureFixture
+) -> None:
+    model = create_model("Settings", flags=(dict[str, Flag], {}))
+    await kv.put("common", {"flags": {"cart": {"enabled": True}, "old": {"enabled": True}}})
+    async with HotConfig(kv, "c", model=model, base="common", default=model()) as settings:
+        await settings.update(flags={"cart": settings.current.flags["cart"], "search": Flag(True)})
+        assert caplog.text.count("still supplies") == caplog.text.count("common still supplies flags.old, because") == 1
+        await config("unset", "common", "flags.old", "--wait=0")
+        await settings.wait_for(lambda now: list(now.flags) == ["cart", "search"], timeout=SECONDS)
+
+
+async def test_null_that_toml_omits_is_a_removal(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+    model = create_model("Limits", limits=(dict[str, int | None], {}))
+    await kv.put("common", {"limits": {"free": 1}})
+    async with HotConfig(kv, "c.toml", model=model, base="common", default=model()) as settings:
+        await settings.update(limits={"free": None, "pro": 9})
+    assert "common still supplies limits.free," in caplog.text
+
+
 async def test_publish_warns_of_a_blank_section_but_not_of_null(kv: Client, config: Kvctl) -> None:
     await prepare(kv)
     for name, hidden in {"tls": "its value in common", "ssl": "its value in common", "proxy": "its default"}.items():
