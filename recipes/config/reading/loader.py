@@ -151,7 +151,7 @@ class Loader(Generic[Model]):
             return None
 
     def inherited(self, raws: Sequence[Raw]) -> list[ParsedDocument]:
-        """Return the stored bases as the model sees them.
+        """Return the stored bases as the model sees them, followed by the own document if ``raws`` includes it.
 
         Raises:
             ConfigInvalidError: A base cannot be parsed.
