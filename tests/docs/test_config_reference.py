@@ -1,4 +1,4 @@
-"""The samples of the page on configuration documents do what their comments say."""
+"""The samples of the pages on configurations and their documents do what the text says."""
 
 from __future__ import annotations
 
@@ -7,16 +7,19 @@ import json
 import os
 import re
 import shlex
+import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
-from pydantic import BaseModel, create_model
+from pydantic import BaseModel, SecretStr, create_model
 
 from recipes._tools.ctl.cli import main
 from recipes.sync import Client, HotConfig
 from recipes.testing import EmbeddedNode
-from tests.docs.guides.reader import sections
+from tests.docs.guides.reader import sections, text_of
 from tests.docs.pages import CODE, REFERENCE
 from tests.support.waiting import until
 
@@ -116,3 +119,63 @@ def test_base_is_merged_and_an_overridden_edit_warns(kv: Client, endpoint: str, 
         code, errors = run(sample("warnings-about-other-layers"), endpoint)
     assert code == 0
     assert re.search("warning: .*config/shop", errors)
+
+
+@pytest.mark.parametrize("kind", [str, SecretStr])
+def test_url_password_that_is_not_percent_encoded_needs_a_secret_field(
+    kv: Client, endpoint: str, kind: type[object]
+) -> None:
+    (password,) = re.findall(r"not percent-encoded, such as `(.*?)`", text_of("config#secrets"))
+    kv.put("config/shop", {"url": f"postgres://app:{password}@db/shop"})
+    with HotConfig(kv, "config/shop", model=create_model("Settings", url=(kind, ...))):
+        until(lambda: kv.get("config/shop@schema"))
+    output = io.BytesIO()
+    assert main(["--endpoints", endpoint, "config", "get", "config/shop"], io.BytesIO(), output, output, {}) == 0
+    assert (password in output.getvalue().decode()) is (kind is str)
+
+
+EDITOR = """
+import sys
+from pydantic import BaseModel
+from recipes.sync import Service
+
+class Settings(BaseModel):
+    hosts: list[str] = []
+
+    def model_copy(self, **arguments):
+        # In each round, the first attempt stops between reading and publishing, until the test lets it continue.
+        if first_attempts:
+            print(first_attempts.pop(), flush=True)
+            input()
+        return super().model_copy(**arguments)
+
+endpoint, name, rounds = sys.argv[1:]
+svc = Service("shop", endpoints=endpoint)
+settings = svc.config("config/shop", Settings, default=Settings())
+{sample}
+with svc:
+    for number in range(int(rounds)):
+        first_attempts = ["read"]
+        add_host(f"{{name}}{{number}}")
+"""
+
+
+@pytest.mark.processes
+def test_three_processes_that_edit_the_same_list_lose_no_edit(kv: Client, endpoint: str) -> None:
+    [(_, code)] = CODE.findall(text_of("config#settings-that-several-processes-edit"))
+    rounds = 10
+    command = [sys.executable, "-c", EDITOR.format(sample=code), endpoint]
+    with ExitStack() as stack:
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        editors = [stack.enter_context(subprocess.Popen([*command, name, str(rounds)], **pipes)) for name in "abc"]
+        for _ in range(rounds):
+            assert [editor.stdout.readline() for editor in editors] == ["read\n"] * 3
+            # Each editor continues only after the previous one has published, so its copy is out of date.
+            for editor in editors:
+                before = kv.get("config/shop")
+                print(file=editor.stdin, flush=True)
+                until(lambda before=before: kv.get("config/shop") != before)
+        assert [editor.wait(SECONDS) for editor in editors] == [0, 0, 0]
+    stored = kv.get("config/shop")
+    assert stored is not None
+    assert stored.json() == {"hosts": [f"{name}{number}" for number in range(rounds) for name in "abc"]}
