@@ -1,0 +1,111 @@
+"""The samples that open a database transaction inside a lock commit it before the lock is released."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import NullPool, create_engine, event
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+
+from recipes.sync import Lock, Service
+from recipes.testing import EmbeddedNode
+from tests.docs.guides.reader import sections
+from tests.docs.pages import CODE, REFERENCE, ROOT
+from tests.support.waiting import SECONDS_MAX
+
+# Django's settings are global, so the site runs in a process of its own.
+DJANGO_SITE = """
+import sys
+import django
+from django.conf import settings
+from django.db import connection, models
+from django.http import HttpResponse
+from django.test import Client
+from django.urls import path
+from recipes.sync import Lock, Service
+
+database = {{"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:", "ATOMIC_REQUESTS": True}}
+settings.configure(SECRET_KEY="test", ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__, DATABASES={{"default": database}})
+django.setup()
+svc = Service("bank", endpoints=sys.argv[1])
+
+class Account(models.Model):
+    name = models.TextField()
+    balance = models.IntegerField()
+
+    class Meta:
+        app_label = "bank"
+
+with connection.schema_editor() as editor:
+    editor.create_model(Account)
+Account.objects.create(name="ada", balance=100)
+
+{sample}
+
+def commit(commit=connection.commit):
+    print("locked" if Lock(svc.client, "locks/accounts/ada").holder() else "unlocked")
+    commit()
+
+connection.commit = commit
+urlpatterns = [path("<name>", deposit)]
+print(Client().post("/ada").status_code, Account.objects.get().balance)
+"""
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Account(Base):
+    __tablename__ = "account"
+
+    name: Mapped[str] = mapped_column(primary_key=True)
+    balance: Mapped[int]
+
+
+def sample(page: Path, section: str) -> str:
+    [(_, code)] = CODE.findall(sections(page)[f"{page.stem}#{section}"])
+    return str(code)
+
+
+@pytest.fixture(scope="module")
+def endpoint() -> Iterator[str]:
+    with EmbeddedNode() as node:
+        yield node.endpoint
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.skipif(not find_spec("django"), reason="no Django")
+@pytest.mark.parametrize(("omitted", "at_commit"), [("", "locked"), ("@transaction.non_atomic_requests", "unlocked")])
+def test_django_view_commits_inside_its_lock_only_if_it_is_exempt(endpoint: str, omitted: str, at_commit: str) -> None:
+    view = sample(ROOT / "docs/how-to/use-with-django.md", "commit-inside-a-lock")
+    site = DJANGO_SITE.format(sample=view.replace(omitted, ""))
+    output = subprocess.check_output([sys.executable, "-c", site, endpoint], text=True, timeout=SECONDS_MAX)
+    assert output.split() == [at_commit, "200", "110"]
+
+
+def test_sqlalchemy_transaction_begins_and_commits_inside_its_lock(endpoint: str, tmp_path: Path) -> None:
+    engine = create_engine(f"sqlite:///{tmp_path / 'bank.db'}", poolclass=NullPool)
+    Base.metadata.create_all(engine)
+    sessions = sessionmaker(engine)
+    with sessions.begin() as session:
+        session.add(Account(name="ada", balance=100))
+
+    is_locked = []
+    with Service("bank", endpoints=endpoint) as svc:
+        lock = Lock(svc.client, "locks/accounts/ada")
+        for step in ("after_begin", "after_commit"):
+            event.listen(sessions, step, lambda *_: is_locked.append(lock.holder() is not None))
+        names: dict[str, Any] = {"svc": svc, "sessions": sessions, "Account": Account}
+        exec(sample(REFERENCE / "locks.md", "locks-and-database-transactions"), names)
+        names["deposit"]("ada")
+    assert is_locked == [True, True]
+    with sessionmaker(engine)() as session:
+        assert session.get_one(Account, "ada").balance == 110
