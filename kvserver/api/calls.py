@@ -28,7 +28,7 @@ from kvserver.errors import Code, KvError
 from kvserver.node.authorization import Authorizer, Caller, current_caller
 from kvserver.node.core.transport import Done, Result
 from kvserver.node.request_latency import RECENT_MAX, RequestTimes, SlowRequest
-from kvserver.proto.health_pb2 import HealthCheckRequest
+from kvserver.proto.health_pb2 import HealthCheckRequest, HealthListRequest
 from kvserver.proto.rpc_pb2 import RangeRequest, StatusRequest
 from kvserver.wire.server import RequestHead, Responder, UnaryHandler
 
@@ -90,7 +90,7 @@ def metadata_error(node: NodeStatus, metadata: Mapping[bytes, bytes], *, is_forw
 
 def is_for_learners(request: object) -> bool:
     """Return whether a learner serves the request: only serializable reads, status and health checks."""
-    return isinstance(request, StatusRequest | HealthCheckRequest) or (
+    return isinstance(request, StatusRequest | HealthCheckRequest | HealthListRequest) or (
         isinstance(request, RangeRequest) and request.serializable
     )
 

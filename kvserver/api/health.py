@@ -9,7 +9,7 @@ from kvserver.api.streams import StreamCall
 from kvserver.errors import Code, KvError
 from kvserver.node.core.transport import Done
 from kvserver.node.service import NodeService
-from kvserver.proto.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from kvserver.proto.health_pb2 import HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse
 from kvserver.wire.server import StreamMethod, UnaryMethod
 
 PREFIX = b"/grpc.health.v1.Health/"
@@ -21,6 +21,12 @@ def check(request: HealthCheckRequest, done: Done) -> None:
         done(KvError("unknown service", Code.NOT_FOUND))
     else:
         done(HealthCheckResponse(status=HealthCheckResponse.SERVING).SerializeToString())
+
+
+def list_statuses(request: HealthListRequest, done: Done) -> None:
+    """Respond with the only status, which is that of the whole server."""
+    serving = HealthCheckResponse(status=HealthCheckResponse.SERVING)
+    done(HealthListResponse(statuses={"": serving}).SerializeToString())
 
 
 class HealthWatch(StreamCall):
@@ -43,5 +49,6 @@ def methods(node: NodeService) -> dict[bytes, UnaryMethod | StreamMethod]:
     """Return the service's methods by path."""
     return {
         PREFIX + b"Check": UnaryMethod(read_call(node, "Check", HealthCheckRequest.FromString, unchecked, check)),
+        PREFIX + b"List": UnaryMethod(read_call(node, "List", HealthListRequest.FromString, unchecked, list_statuses)),
         PREFIX + b"Watch": StreamMethod(HealthWatch, endless=True),
     }

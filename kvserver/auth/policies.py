@@ -219,5 +219,6 @@ POLICIES: dict[bytes, Policy] = {
     b"/v3electionpb.Election/Observe": Policy(_observe, parse=election_pb2.LeaderRequest.FromString),
     b"/v3electionpb.Election/Resign": Policy(_lead, parse=election_pb2.ResignRequest.FromString),
     b"/grpc.health.v1.Health/Check": Policy(_allow_all, is_anonymous=True),
+    b"/grpc.health.v1.Health/List": Policy(_allow_all, is_anonymous=True),
     b"/grpc.health.v1.Health/Watch": Policy(_allow_all, is_anonymous=True),
 }

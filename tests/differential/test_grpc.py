@@ -674,6 +674,10 @@ SERVER = Scenario(
             health_pb2.HealthCheckRequest(service="x"),
             health_pb2.HealthCheckResponse,
         ),
+        *newer(
+            "Health/List",
+            unary("health list", HEALTH + "List", health_pb2.HealthListRequest(), health_pb2.HealthListResponse),
+        ),
         open_stream("health", HEALTH + "Watch", health_pb2.HealthCheckResponse),
         send("health watch", "health", health_pb2.HealthCheckRequest(), last=True),
         cancel("health"),

@@ -339,6 +339,7 @@ def test_every_rpc_has_an_authorization_policy() -> None:
     paths = {f"/{method.containing_service.full_name}/{method.name}".encode() for method in METHODS.values()}
     assert POLICIES.keys() - paths == {
         b"/grpc.health.v1.Health/Check",
+        b"/grpc.health.v1.Health/List",
         b"/grpc.health.v1.Health/Watch",
         b"/kvserverpb.Healing/Report",
         b"/kvserverpb.Healing/Resize",

@@ -389,6 +389,14 @@ class HealthRpc:
             read_only=True,
             local=True,
         )
+        self.list = UnaryCall(
+            channel,
+            b"/grpc.health.v1.Health/List",
+            health_pb2.HealthListRequest,
+            health_pb2.HealthListResponse,
+            read_only=True,
+            local=True,
+        )
 
 
 class Rpc:
