@@ -213,11 +213,13 @@ class Exchange:
         phase: the part of the exchange that is pending.
         call: the request's unary call, if one is in progress.
         closes: whether the response carried ``Connection: close``.
+        counts_traffic: whether the connection's bytes are already in the metrics of gRPC traffic.
     """
 
     start_line: RequestStartLine
     headers: ParsedHeaders
     closes = False
+    counts_traffic = False
 
     def __init__(self, site: Router, peer: str, certificate_name: str = "") -> None:
         self._site = site

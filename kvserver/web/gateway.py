@@ -25,12 +25,13 @@ from kvserver import limits
 from kvserver.errors import HTTP_STATUS, Code, DeadlineExceededError, KvError, StoppedError
 from kvserver.proto import election_pb2, lock_pb2, rpc_pb2
 from kvserver.response_budget import Charge
+from kvserver.web.call_counts import CallCounts
 from kvserver.web.exchange import JSON_TYPE, MESSAGE_TYPE, REASONS, Exchange, StreamingExchange, take_write
 from kvserver.web.gojson import JsonError, Splitter
 from kvserver.web.json_streaming import Conversion, Slices, has_few_values, json_slices
 from kvserver.web.jsonpb import codec_of, quote
 from kvserver.wire.limits import WireLimits
-from kvserver.wire.server import StreamHandler, StreamMethod, UnaryMethod
+from kvserver.wire.server import MethodCounters, StreamHandler, StreamMethod, UnaryMethod
 
 log = logging.getLogger(__name__)
 
@@ -112,7 +113,7 @@ class BadTimeoutError(Exception):
 
 
 class Rpc:
-    """An RPC with its handler and JSON codecs."""
+    """An RPC with its handler, JSON codecs and counters."""
 
     def __init__(self, method: MethodDescriptor, handler: UnaryMethod | StreamMethod | None) -> None:
         service = method.containing_service.full_name
@@ -124,6 +125,20 @@ class Rpc:
         self.server_streaming = method.server_streaming
         self.plain_head = CallHead(self.path, _NO_METADATA, None)
         self.missing = f"unknown method {method.name} for service {service}"
+        self.counts = CallCounts()
+
+    def counters(self) -> MethodCounters:
+        """Return the counters in the form of the gRPC server's."""
+        counts = self.counts
+        return MethodCounters(
+            path=self.path.decode(),
+            caller="",
+            streaming=isinstance(self.handler, StreamMethod),
+            started=counts.started,
+            handled=counts.handled,
+            messages_received=counts.messages_received,
+            messages_sent=counts.messages_sent,
+        )
 
 
 def build_routes(methods: Mapping[bytes, UnaryMethod | StreamMethod]) -> dict[str, Rpc]:
@@ -236,15 +251,17 @@ class UnaryCall:
         try:
             message = rpc.request.from_json(body)
         except JsonError as error:
-            self.fail(1, Code.INVALID_ARGUMENT, str(error))
+            self._reject(Code.INVALID_ARGUMENT, str(error))
             return
         if len(message) > message_bytes_max:
             text = f"grpc: received message larger than max ({len(message)} vs. {message_bytes_max})"
-            self.fail(1, Code.RESOURCE_EXHAUSTED, text)
+            self._reject(Code.RESOURCE_EXHAUSTED, text)
             return
         if rpc.handler is None:
-            self.fail(1, Code.UNIMPLEMENTED, rpc.missing)
+            self._reject(Code.UNIMPLEMENTED, rpc.missing)
             return
+        rpc.counts.started += 1
+        rpc.counts.count_request(self._exchange, len(message))
         if head.timeout_seconds is not None:
             self._timer = asyncio.get_running_loop().call_later(head.timeout_seconds, self._expire)
         try:
@@ -253,6 +270,11 @@ class UnaryCall:
             log.exception("the handler of %s failed", rpc.path.decode())
             self.fail(1, Code.INTERNAL, "internal error")
 
+    def _reject(self, code: int, message: str) -> None:
+        """Respond to a request that cannot become a call. As in etcd, the metrics do not count it."""
+        self._open = False
+        self._exchange.send_json(HTTP_STATUS[code], error_body(code, message))
+
     def _expire(self) -> None:
         self.fail(1, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 
@@ -260,7 +282,8 @@ class UnaryCall:
         """Respond with a serialized message, unless the client has disconnected."""
         if len(message) > limits.JSON_SLICE_BYTES and not has_few_values(self._rpc.response, message):
             self.respond_in_parts(stream_id, [message])
-        elif self._take():
+        elif self._take(Code.OK):
+            self._rpc.counts.count_response(self._exchange, len(message))
             try:
                 response = self._rpc.response.to_json(message)
             except Exception as error:
@@ -270,7 +293,8 @@ class UnaryCall:
 
     def respond_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
         """Respond with a large serialized message, unless the client has disconnected."""
-        if self._take():
+        if self._take(Code.OK):
+            self._rpc.counts.count_response(self._exchange, sum(map(len, parts)))
             self._charge = self._exchange.new_charge(evictable=False)  # the client is not what it waits for
             self._charge.resize(_json_size_estimate(parts))
             self._conversion = Conversion(json_slices(self._rpc.response, parts), self._converted)
@@ -291,11 +315,14 @@ class UnaryCall:
 
     def fail(self, stream_id: int, code: int, message: str) -> None:
         """Respond with an error, unless the client has disconnected."""
-        if self._take():
+        if self._take(code):
             self._exchange.send_json(HTTP_STATUS.get(code, 500), error_body(code, message))
 
-    def _take(self) -> bool:
+    def _take(self, code: int) -> bool:
+        """End the call with a status code, and return whether it was still open."""
         was_open = self._open
+        if was_open:
+            self._rpc.counts.handled[code] += 1
         self._open = False
         if self._timer is not None:
             self._timer.cancel()
@@ -304,7 +331,7 @@ class UnaryCall:
 
     def closed(self) -> None:
         """Handle a client disconnect."""
-        self._take()
+        self._take(Code.CANCELLED)
         if self._conversion is not None:
             self._conversion.cancel()
             self._end_conversion()
@@ -339,6 +366,7 @@ class StreamCall:
         self._splitter = Splitter()
         self._unary_response: bytes | None = None
         self._handler: StreamHandler | None = None
+        self._is_counted = False
         self._started = False
         self._half_closed = False
         self._unconverted: deque[Sequence[bytes]] = deque()  # a large message and those queued after it
@@ -397,6 +425,7 @@ class StreamCall:
         message = self._rpc.request.from_json(value)
         handler = self._open_handler()
         if handler is not None and not self.closed:
+            self._rpc.counts.count_request(self._exchange, len(message))
             handler.on_message(message)
 
     def _malformed(self, error: JsonError) -> None:
@@ -405,8 +434,7 @@ class StreamCall:
             self._half_close()
             return
         code = Code.UNKNOWN if self._rpc.client_streaming else Code.INVALID_ARGUMENT
-        self.closed = True
-        self._stop_timer()
+        self._close(code)
         self._exchange.send_json(HTTP_STATUS[code], error_body(code, str(error)))
 
     def _half_close(self) -> None:
@@ -421,13 +449,25 @@ class StreamCall:
             if self._rpc.handler is None:
                 self.finish(Code.UNIMPLEMENTED, self._rpc.missing)
                 return None
+            self._is_counted = True
+            self._rpc.counts.started += 1
             factory = cast("StreamMethod", self._rpc.handler).factory
             self._handler = factory(self)
         return self._handler
 
+    def _close(self, code: int) -> None:
+        """End the call with a status code. The metrics count it if it has reached its handler."""
+        self.closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._is_counted:
+            # A client that limits its wait for an event or a lock has not met a failure, and must not raise the alerts
+            # on failed calls. etcd counts such a call as cancelled too.
+            self._rpc.counts.handled[Code.CANCELLED if code == Code.DEADLINE_EXCEEDED else code] += 1
+
     def connection_closed(self) -> None:
         """Handle a client disconnect."""
-        self._stop_timer()
         if self._conversion is not None:
             self._conversion.cancel()
             self._conversion = None
@@ -435,7 +475,7 @@ class StreamCall:
         self._queue.clear()
         self._release()
         if not self.closed:
-            self.closed = True
+            self._close(Code.CANCELLED)
             if self._handler is not None:
                 self._handler.on_closed()
 
@@ -446,12 +486,14 @@ class StreamCall:
         if self.closed:
             return
         if not self._rpc.server_streaming:
+            self._rpc.counts.count_response(self._exchange, len(message))
             self._unary_response = message
         elif self._unconverted or (
             len(message) > limits.JSON_SLICE_BYTES and not has_few_values(self._rpc.response, message)
         ):
             self.send_in_parts(message)
         else:
+            self._rpc.counts.count_response(self._exchange, len(message))
             line = b'{"result":' + self._rpc.response.to_json(message) + b"}\n"
             self._queue.append(line)
             self._count(len(line))
@@ -467,8 +509,10 @@ class StreamCall:
         if not self._rpc.server_streaming:
             self.send(b"".join(parts))
         elif not self.closed:
+            size = sum(map(len, parts))
+            self._rpc.counts.count_response(self._exchange, size)
             self._unconverted.append(parts)
-            self._count(sum(map(len, parts)))
+            self._count(size)
             if self._conversion is None:
                 self._convert_next()
 
@@ -483,8 +527,7 @@ class StreamCall:
         """End the stream."""
         if self.closed:
             return
-        self.closed = True
-        self._stop_timer()
+        self._close(code)
         if not self._rpc.server_streaming:
             if code or self._unary_response is None:
                 code = code or Code.INTERNAL
@@ -514,11 +557,6 @@ class StreamCall:
         self.finish(error.code, error.message)
         if self._handler is not None:
             self._handler.on_closed()
-
-    def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
 
     def _count(self, size: int) -> None:
         self.buffered_bytes += size

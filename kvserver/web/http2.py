@@ -83,6 +83,7 @@ class Http2Exchange(StreamingExchange):
     """
 
     wire: HttpStream
+    counts_traffic = True
     _written: Callable[[], None] | None = None
 
     def on_drained(self) -> None:

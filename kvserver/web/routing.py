@@ -85,6 +85,11 @@ class RpcTarget:
         exchange.call = call
         call.start(self._head, body, self._message_bytes_max)
 
+    def count_rejection(self, code: int) -> None:
+        """Count a call that the server had no room for."""
+        self._rpc.counts.started += 1
+        self._rpc.counts.handled[code] += 1
+
 
 def error_target(status: int, text: str, headers: bytes = b"") -> Target:
     """Return a target that responds with a plain-text error."""
@@ -155,6 +160,10 @@ class Site:
             self._pages["/version"] = _get_only(pages.version)
             self._pages["/v2/members"] = _get_only(pages.members)
 
+    def called_rpcs(self) -> list[Rpc]:
+        """Return the gateway's RPCs that have been called."""
+        return [rpc for rpc in dict.fromkeys(self._routes.values()) if rpc.counts.started]
+
     def target_of(self, start_line: RequestStartLine, headers: ParsedHeaders) -> Target:
         """Return a request's target, cached per distinct head."""
         target = headers.target
@@ -204,6 +213,9 @@ class Site:
 
     def reject_overload(self, exchange: Exchange) -> None:
         """Respond with "too many requests"."""
+        target = exchange.headers.target
+        if isinstance(target, RpcTarget):
+            target.count_rejection(TooManyRequestsError.code)
         _rpc_error_target(TooManyRequestsError.code, TooManyRequestsError.message).run(exchange, b"")
 
     def reject_body(self, exchange: Exchange, size: int) -> None:

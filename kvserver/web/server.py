@@ -101,6 +101,7 @@ class WebServer:
         # TLS requests may name any host: a DNS rebinding attacker's name does not match this server's certificate.
         plain = site(config.host_whitelist)
         encrypted = site(("*",))
+        self._sites = (plain, encrypted)
         self._plain_http = HttpConnections(plain)
         self._plain_http2 = Http2Requests(plain)
         self._encrypted_http = HttpConnections(encrypted)
@@ -263,15 +264,19 @@ class WebServer:
         handled: defaultdict[tuple[str, ...], float] = defaultdict(float)
         callers: defaultdict[tuple[str, ...], float] = defaultdict(float)
         ranges = 0
-        for counter in grpc.counters():
+        gateway = [rpc for site in self._sites for rpc in site.called_rpcs()]
+        gateway_bytes_received = sum(rpc.counts.bytes_received for rpc in gateway)
+        gateway_bytes_sent = sum(rpc.counts.bytes_sent for rpc in gateway)
+        for counter in (*grpc.counters(), *(rpc.counters() for rpc in gateway)):
             service, _, method = counter.path.strip("/").rpartition("/")
-            labels = (_grpc_type(service, method, counter.streaming), service, method)
+            kind = _grpc_type(service, method, counter.streaming)
+            labels = (kind, service, method)
             started[labels] += counter.started
             received[labels] += counter.messages_received
             sent[labels] += counter.messages_sent
             for code, count in {0: 0, **counter.handled}.items():
                 handled[*labels, _CODE_NAMES[code] if code < len(_CODE_NAMES) else str(code)] += count
-            callers["stream" if counter.streaming else "unary", counter.caller or "unknown"] += counter.started
+            callers["unary" if kind == "unary" else "stream", counter.caller or "unknown"] += counter.started
             if method in ("Range", "RangeStream"):
                 ranges += counter.started
         return {
@@ -281,8 +286,8 @@ class WebServer:
             "etcd_server_client_requests_total": callers,
             "etcd_mvcc_range_total": ranges,
             "grpc_server_msg_sent_total": sent,
-            "etcd_network_client_grpc_received_bytes_total": grpc.bytes_received,
-            "etcd_network_client_grpc_sent_bytes_total": grpc.bytes_sent,
+            "etcd_network_client_grpc_received_bytes_total": grpc.bytes_received + gateway_bytes_received,
+            "etcd_network_client_grpc_sent_bytes_total": grpc.bytes_sent + gateway_bytes_sent,
             "kvserver_client_connections": {
                 ("grpc",): grpc.connection_count - grpc.http_connection_count,
                 ("http",): self._http_connection_count + grpc.http_connection_count,
@@ -303,6 +308,8 @@ class WebServer:
 
 
 def _grpc_type(service: str, method: str, streaming: bool) -> str:
-    if not streaming:
-        return "unary"
-    return "server_stream" if method in ("Snapshot", "Observe", "RangeStream") else "bidi_stream"
+    """Return a method's type in the protocol. The unary methods of locks and elections are served as streams here."""
+    if method in ("Snapshot", "Observe", "RangeStream"):
+        return "server_stream"
+    is_unary = not streaming or service in ("v3lockpb.Lock", "v3electionpb.Election")
+    return "unary" if is_unary else "bidi_stream"

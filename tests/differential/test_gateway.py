@@ -11,6 +11,7 @@ import base64
 import json
 import re
 import subprocess
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -302,7 +303,43 @@ REST = Scenario(
     ],
 )
 
-SCENARIOS = [KV, REST]
+CALL_METRICS = re.compile(
+    r"^((?:grpc_server_(?:started|handled|msg_received|msg_sent)|etcd_server_client_requests|etcd_mvcc_range"
+    r"|etcd_network_client_grpc_received_bytes)_total\S*) (\S+)$",
+    re.MULTILINE,
+)
+
+
+def counted(step: Step, *ignored: str) -> Step:
+    """Compare what a step adds to the metrics of calls, except for those whose names begin with one of ``ignored``."""
+
+    def scrape(side: Side) -> Counter[str]:
+        page = curl(side, side.server.client_url + "/metrics")[2]
+        return Counter({name: int(float(value)) for name, value in CALL_METRICS.findall(page)})
+
+    def run(side: Side) -> Outcome:
+        before = scrape(side)
+        step.run(side)
+        return {name: str(count) for name, count in (scrape(side) - before).items() if not name.startswith(ignored)}
+
+    return Step(step.name, run)
+
+
+METRICS = Scenario(
+    "metrics",
+    newer(
+        "the metrics of calls",
+        counted(post("/v3/kv/put", {"key": A, "value": B})),
+        counted(post("/v3/kv/put", "not JSON")),
+        counted(post("/v3/kv/range", {"key": A})),
+        # etcd counts an error as a sent message, the end of a stream as a received one, and an election's own reads.
+        counted(post("/v3/kv/put", {"value": B}), "grpc_server_msg_sent"),
+        counted(post("/v3/lease/keepalive", '{"ID":1}{"ID":2}'), "grpc_server_msg_received"),
+        counted(post("/v3/election/leader", {"name": A}), "grpc_server_msg_sent", "etcd_mvcc_range"),
+    ),
+)
+
+SCENARIOS = [KV, REST, METRICS]
 
 
 @pytest.mark.parametrize(("scenario", "step"), cases(SCENARIOS))

@@ -6,7 +6,9 @@ import json
 import re
 import shutil
 import subprocess
+import urllib.error
 import urllib.request
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -16,6 +18,7 @@ from recipes._tools.inventory.metrics import GAUGES
 from tests.support.certificates import TestAuthority
 from tests.support.clusters import ClusterProcesses
 from tests.support.etcd import etcdctl
+from tests.support.processes import NodeProcess
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -111,3 +114,59 @@ def test_each_shipped_alert_fires_in_its_promtool_scenario() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     tried = set(re.findall(r"alertname: (\w+)", scenarios.read_text()))
     assert tried == {alert["alert"] for alert in alerts()}
+
+
+def gateway_status(url: str, path: str, body: dict[str, object], timeout: str = "30S") -> int:
+    request = urllib.request.Request(f"{url}/v3/{path}", json.dumps(body).encode(), {"Grpc-Timeout": timeout})
+    try:
+        response = urllib.request.urlopen(request, timeout=30)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        response.read()
+        return response.status
+
+
+def calls_fail_fires(url: str, calls: Callable[[], None], folder: Path) -> bool:
+    """Return whether KvserverCallsFail fires if the counters grow every minute as they do during ``calls``."""
+
+    def scrape() -> dict[str, float]:
+        with urllib.request.urlopen(f"{url}/metrics", timeout=30) as response:
+            found = re.findall(r"^grpc_server_handled_total{(.*)} (\S+)$", response.read().decode(), re.MULTILINE)
+        return {labels: float(value) for labels, value in found}
+
+    before = scrape()
+    calls()
+    growth = {labels: value - before.get(labels, 0) for labels, value in scrape().items()}
+    assert any(growth.values())
+    series = [
+        {"series": f'grpc_server_handled_total{{job="kvserver",instance="m1",{labels}}}', "values": f"0+{step:g}x20"}
+        for labels, step in growth.items()
+    ]
+    silence = {"eval_time": "20m", "alertname": "KvserverCallsFail", "exp_alerts": []}
+    scenario = {"interval": "1m", "input_series": series, "alert_rule_test": [silence]}
+    path = folder / "scenario.yaml"
+    path.write_text(yaml.safe_dump({"rule_files": [str(MONITORING / "alerts.yaml")], "tests": [scenario]}))
+    done = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True, check=False)
+    fires = "of the calls to m1 fail" in done.stdout + done.stderr
+    assert done.returncode == int(fires), done.stdout + done.stderr
+    return fires
+
+
+@pytest.mark.release
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool, a part of Prometheus, is not installed")
+def test_failure_alert_fires_for_failing_gateway_calls_but_not_for_waits_with_a_deadline(tmp_path: Path) -> None:
+    with NodeProcess(args=["--quota-backend-bytes=1000000"]) as node:
+        url = node.client_url
+
+        def wait_until_deadlines() -> None:
+            assert gateway_status(url, "lock/lock", {"name": "bA=="}) == 200
+            assert gateway_status(url, "lease/grant", {"ID": 1, "TTL": 60}) == 200
+            assert gateway_status(url, "lock/lock", {"name": "bA==", "lease": 1}, "100m") == 504
+            gateway_status(url, "watch", {"create_request": {"key": "YQ=="}}, "100m")
+
+        def put_too_much() -> None:
+            assert gateway_status(url, "kv/put", {"key": "YQ==", "value": "YWFh" * 400_000}) == 429
+
+        assert not calls_fail_fires(url, wait_until_deadlines, tmp_path)
+        assert calls_fail_fires(url, put_too_much, tmp_path)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import ssl
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -226,3 +227,10 @@ async def serving(
         yield Served(web, rpcs, node, grpc)
     finally:
         await web.stop(0.5)
+
+
+def handled_calls(served: Served) -> dict[tuple[str, str], int]:
+    """Return the number of completed calls in the metrics, by method and status code."""
+    pattern = r'^grpc_server_handled_total{grpc_code="(\w+)",grpc_method="(\w+)".*} ([1-9]\d*)$'
+    found = re.findall(pattern, served.web.metrics.render().decode(), re.MULTILINE)
+    return {(method, code): int(count) for code, method, count in found}

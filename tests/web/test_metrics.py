@@ -10,9 +10,11 @@ from collections.abc import Sequence
 import pytest
 
 from kvserver.metrics import DEFINITIONS, Histogram, Metrics
-from kvserver.proto.rpc_pb2 import PutRequest
+from kvserver.proto.rpc_pb2 import LeaseKeepAliveResponse, PutRequest, PutResponse, RangeResponse, ResponseHeader
 from kvserver.wire.client import GrpcConnection
-from tests.web.support import serving
+from tests.support.waiting import eventually
+from tests.web.support import handled_calls, serving
+from tests.web.test_http2 import connected
 
 
 def lines_of(metrics: Metrics) -> list[str]:
@@ -131,6 +133,74 @@ async def test_metrics_count_client_port_traffic() -> None:
         assert (await client.request("GET", "/metrics")).headers["content-type"].startswith("text/plain; version=0.0.4")
         await client.close()
         await connection.close()
+
+
+def total(metrics: Metrics, name: str) -> int:
+    return sum(int(line.split()[-1]) for line in lines_of(metrics) if line.startswith(name))
+
+
+@pytest.mark.asyncio
+async def test_gateway_calls_are_counted_by_status_code() -> None:
+    async with serving() as served:
+        client = await served.connect()
+        for path, body in [("put", b"{}"), ("put", b"{}"), ("put", b"not JSON"), ("txn", b"{}")]:
+            await client.request("POST", f"/v3/kv/{path}", body)
+        await client.request("POST", "/v3/kv/compaction", b"{}", {"Grpc-Timeout": "1m"})
+        conn, stream_id = served.rpcs.waiting.pop()
+        conn.respond(stream_id, b"")  # too late to count
+        await client.close()
+
+        assert handled_calls(served) == {("Put", "OK"): 2, ("Txn", "Internal"): 1, ("Compact", "DeadlineExceeded"): 1}
+        assert total(served.web.metrics, "grpc_server_started_total") == 4
+        assert total(served.web.metrics, "grpc_server_msg_sent_total") == 2
+
+
+@pytest.mark.asyncio
+async def test_gateway_wait_that_reaches_its_deadline_or_is_abandoned_counts_as_cancelled() -> None:
+    async with serving() as served:
+        for timeout in ("200m", "1H"):
+            client = await served.connect()
+            head = (
+                f"POST /v3/watch HTTP/1.1\r\nHost: x\r\nGrpc-Timeout: {timeout}\r\nTransfer-Encoding: chunked\r\n\r\n"
+            )
+            await client.send(head.encode() + b"2\r\n{}\r\n")
+            await client.head()
+            if timeout == "200m":
+                assert b"deadline exceeded" in await client.ended()
+            await client.close()
+        await eventually(lambda: all(call.was_closed.is_set() for call in served.rpcs.streams))
+        assert handled_calls(served) == {("Watch", "Canceled"): 2}
+
+
+@pytest.mark.asyncio
+async def test_gateway_traffic_is_counted_as_protobuf_messages() -> None:
+    large = RangeResponse(kvs=[{"key": b"k"}] * 100_000).SerializeToString()
+    async with serving() as served:
+        served.rpcs.range_answer = large
+        client = await served.connect()
+        await client.request("POST", "/v3/kv/put", b'{"key":"YQ=="}')
+        await client.request("POST", "/v3/kv/range", b'{"key":"YQ=="}')
+        await client.send(b'POST /v3/lease/keepalive HTTP/1.1\r\nHost: x\r\nContent-Length: 16\r\n\r\n{"ID":1}{"ID":1}')
+        await eventually(lambda: ("LeaseKeepAlive", "OK") in handled_calls(served))
+        await client.close()
+
+        metrics = served.web.metrics
+        assert total(metrics, "grpc_server_msg_received_total") == total(metrics, "grpc_server_msg_sent_total") == 4
+        assert total(metrics, "etcd_mvcc_range_total") == 1
+        assert total(metrics, "etcd_network_client_grpc_received_bytes_total") == 3 + 3 + 2 + 2
+        put, renewal = PutResponse(header=ResponseHeader(revision=2)), LeaseKeepAliveResponse(ID=1, TTL=9)
+        sent = put.ByteSize() + len(large) + 2 * renewal.ByteSize()
+        assert total(metrics, "etcd_network_client_grpc_sent_bytes_total") == sent
+
+
+@pytest.mark.asyncio
+async def test_gateway_traffic_over_http2_is_counted_once() -> None:
+    async with serving() as served, connected(served) as client:
+        await client.request("POST", "/v3/kv/put", b'{"key":"YQ=="}')
+        metrics = served.web.metrics
+        assert handled_calls(served) == {("Put", "OK"): 1}
+        assert total(metrics, "etcd_network_client_grpc_received_bytes_total") == served.grpc.bytes_received
+        assert total(metrics, "etcd_network_client_grpc_sent_bytes_total") == served.grpc.bytes_sent
 
 
 def test_histogram_records_a_batch_of_values_the_same_as_observing_each_one() -> None:

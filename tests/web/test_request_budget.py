@@ -11,7 +11,7 @@ from kvserver import limits
 from kvserver.request_budget import RequestBudget, RequestShares, Reservation
 from tests.support.clock import Clock
 from tests.support.waiting import eventually
-from tests.web.support import Served, serving
+from tests.web.support import Served, handled_calls, serving
 from tests.web.test_http2 import connected
 
 pytestmark = pytest.mark.asyncio
@@ -83,6 +83,7 @@ async def test_body_that_cannot_be_admitted_gets_status_429(is_http2: bool) -> N
         spent.timer.advance(limits.REQUEST_STUCK_SECONDS)
         assert (await response or client.answers[stream].status) == 429
         assert spent.budget.used_bytes == spent.holder.size
+        assert handled_calls(served) == {("Put", "ResourceExhausted"): 1}
 
 
 async def test_disconnect_halfway_returns_the_reservation() -> None:
