@@ -27,7 +27,7 @@ from tornado.iostream import IOStream, StreamClosedError, UnsatisfiableReadError
 from kvserver import limits
 from kvserver.security.secure_socket import SecureSocket
 from kvserver.web.exchange import CLOSE, ParsedHeaders, Phase
-from kvserver.web.http1 import TornadoExchange
+from kvserver.web.http1 import Successor, TornadoExchange
 from kvserver.web.http1_fast_path import FastPathConnection, HeadCache
 from kvserver.web.routing import Site
 
@@ -189,6 +189,8 @@ class HttpConnections:
                 served.phase = None
                 try:
                     if not await connection.read_response(exchange):
+                        if exchange.successor is not None:
+                            await self._follow(served, exchange.successor)
                         break
                 finally:
                     exchange.release()
@@ -210,6 +212,12 @@ class HttpConnections:
             stream.close()
             stream.exchange = None  # it refers to the stream, and cycles are rarely collected
             self._served.discard(served)
+
+    async def _follow(self, served: _TornadoConnection, successor: Successor) -> None:
+        """Keep track of a connection that has become a WebSocket, so that it is counted, drained and closed."""
+        self._requests_ended += 1
+        served.exchange = served.stream.exchange = successor.exchange
+        await successor.closed.wait()
 
     def _sweep(self) -> None:
         if not self._served:

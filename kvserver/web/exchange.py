@@ -61,7 +61,13 @@ class PendingCall(Protocol):
 
 
 class BodyReader(Protocol):
-    """A streaming call that consumes the request body in chunks."""
+    """A streaming call that consumes the request body in chunks.
+
+    Attributes:
+        buffered_bytes: response bytes not yet written to the client.
+    """
+
+    buffered_bytes: int
 
     @property
     def is_endless(self) -> bool:
@@ -383,6 +389,10 @@ class StreamingExchange(Exchange):
     def start_stream(self, status: int, headers: bytes) -> None:
         """Write the head of a streaming response."""
         raise NotImplementedError
+
+    def take_chunk(self, pieces: deque[bytes]) -> bytes:
+        """Pop the pieces of the next response chunk, and return them joined."""
+        return take_write(pieces)
 
     def write_chunk(self, data: bytes, written: Callable[[], None]) -> None:
         """Write a response chunk; ``written`` is called later, once the socket has accepted it."""

@@ -26,7 +26,7 @@ from kvserver.errors import HTTP_STATUS, Code, DeadlineExceededError, KvError, S
 from kvserver.proto import election_pb2, lock_pb2, rpc_pb2
 from kvserver.response_budget import Charge
 from kvserver.web.call_counts import CallCounts
-from kvserver.web.exchange import JSON_TYPE, MESSAGE_TYPE, REASONS, Exchange, StreamingExchange, take_write
+from kvserver.web.exchange import JSON_TYPE, MESSAGE_TYPE, REASONS, Exchange, StreamingExchange
 from kvserver.web.gojson import JsonError, Splitter
 from kvserver.web.json_streaming import Conversion, Slices, has_few_values, json_slices
 from kvserver.web.jsonpb import codec_of, quote
@@ -167,7 +167,8 @@ def read_call_head(rpc: Rpc, headers: HTTPHeaders) -> CallHead:
     """Extract an RPC's metadata and timeout from HTTP headers.
 
     ``Authorization`` and ``Grpc-Metadata-*`` become metadata, and ``Grpc-Timeout`` the deadline. For a repeated header
-    the first value wins.
+    the first value wins. A browser cannot set the headers of a WebSocket, so it offers the subprotocols ``Bearer`` and
+    its token instead. Unlike in etcd, a cookie is never a login.
 
     Raises:
         BadTimeoutError: the timeout is not digits followed by a unit.
@@ -179,6 +180,8 @@ def read_call_head(rpc: Rpc, headers: HTTPHeaders) -> CallHead:
         value = headers.get_list(name)[0]
         if lower == "authorization":
             metadata[b"authorization"] = value.encode("latin1")
+        elif lower == "sec-websocket-protocol" and value.startswith("Bearer,"):
+            metadata[b"token"] = value.removeprefix("Bearer,").strip().encode("latin1")
         elif lower.startswith("grpc-metadata-"):
             metadata[lower.removeprefix("grpc-metadata-").encode("latin1")] = value.encode("latin1")
         elif lower == "grpc-timeout":
@@ -606,7 +609,7 @@ class StreamCall:
         if not self._started:
             self._started = True
             self._exchange.start_stream(200, MESSAGE_TYPE if self.buffered_bytes else JSON_TYPE)
-        data = take_write(self._queue)
+        data = self._exchange.take_chunk(self._queue)
         if self._end is not None and not self._queue and not self._unconverted:
             end = self._end
             self._end = None

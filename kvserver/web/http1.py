@@ -10,6 +10,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from tornado.http1connection import HTTP1Connection
 from tornado.httputil import HTTPHeaders, HTTPMessageDelegate, RequestStartLine, ResponseStartLine
@@ -23,12 +24,19 @@ from kvserver.web.exchange import REASONS, ParsedHeaders, Phase, Router, Streami
 log = logging.getLogger(__name__)
 
 
+class Successor(NamedTuple):
+    """The exchange that takes over a connection after a WebSocket handshake, and the event of its end."""
+
+    exchange: TornadoExchange
+    closed: asyncio.Event
+
+
 class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
     """An exchange that acts as Tornado's message delegate."""
 
     def __init__(self, site: Router, connection: HTTP1Connection, peer: str, certificate_name: str = "") -> None:
         super().__init__(site, peer, certificate_name)
-        self._connection = connection
+        self.connection = connection
         self._charge: Charge | None = None
         self._content_length: int | None = None
         self._reservation: Reservation | None = None
@@ -36,6 +44,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
         """Whether the whole body has arrived, and waits for the request budget."""
         self.admission: asyncio.Event | None = None
         """Present while the request budget holds the body back. Nothing more is read until it is set."""
+        self.successor: Successor | None = None
 
     # -- the request budget -------------------------------------------------------------------------------------------
 
@@ -73,10 +82,10 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
         """Handle the request head."""
         assert isinstance(start_line, RequestStartLine)
         assert isinstance(headers, ParsedHeaders)
-        self._connection.set_close_callback(self.on_closed)
+        self.connection.set_close_callback(self.on_closed)
         self.begin(start_line, headers)
         if self.is_stream:
-            self._connection.set_max_body_size(1 << 62)  # for the whole stream; each message has its own limit
+            self.connection.set_max_body_size(1 << 62)  # for the whole stream; each message has its own limit
             return
         length = headers.get("Content-Length") or ""
         if length.isdecimal() and len(length) < 20:
@@ -117,16 +126,16 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
         self.release()
         head = self._http1_head(status, headers, size)
         if size <= limits.RESPONSE_SMALL_BYTES:
-            self._forget_write(self._connection.write(b"".join((head, *body))))
-            self._connection.finish()
+            self._forget_write(self.connection.write(b"".join((head, *body))))
+            self.connection.finish()
         else:
             self._charge = self.new_charge()
             self._write_rest(self._charge, deque((head, *body)), len(head) + size)
 
     def _write_rest(self, charge: Charge, pieces: deque[bytes], unsent_bytes: int) -> None:
-        if not pieces or self._connection.stream.closed():
+        if not pieces or self.connection.stream.closed():
             charge.close()
-            self._connection.finish()
+            self.connection.finish()
             return
         charge.resize(unsent_bytes)
         data = take_write(pieces)
@@ -141,7 +150,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
     def abort(self) -> None:
         """Close the connection."""
         self.release()
-        self._connection.stream.close()
+        self.connection.stream.close()
 
     def start_stream(self, status: int, headers: bytes) -> None:
         """Write the head of a streaming response."""
@@ -151,7 +160,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
         if self.start_line.version == "HTTP/1.0" or self._site.is_stopping:
             parsed.add("Connection", "close")
         self._forget_write(
-            self._connection.write_headers(ResponseStartLine("HTTP/1.1", status, REASONS[status]), parsed)
+            self.connection.write_headers(ResponseStartLine("HTTP/1.1", status, REASONS[status]), parsed)
         )
 
     def write_chunk(self, data: bytes, written: Callable[[], None]) -> None:
@@ -160,7 +169,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
             self._write(data, written)
 
     def _write(self, data: bytes, written: Callable[[], None]) -> None:
-        future = self._connection.write(data)
+        future = self.connection.write(data)
 
         def done(finished: asyncio.Future[None]) -> None:
             if finished.cancelled() or finished.exception() is not None:
@@ -175,8 +184,8 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
             return
         self._responded = True
         if data:
-            self._forget_write(self._connection.write(data))
-        self._connection.finish()
+            self._forget_write(self.connection.write(data))
+        self.connection.finish()
 
     @staticmethod
     def _forget_write(future: asyncio.Future[None]) -> None:

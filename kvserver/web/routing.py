@@ -7,16 +7,20 @@ which serves only health and metrics.
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from urllib.parse import urlsplit
 
+import tornado
 from tornado.httputil import RequestStartLine
 
 from kvserver import limits
 from kvserver.errors import HTTP_STATUS, Code, TooManyRequestsError
 from kvserver.request_budget import RequestBudget
 from kvserver.response_budget import ResponseBudget
-from kvserver.web.exchange import CLOSE, Exchange, ParsedHeaders, StreamingExchange, Target
+from kvserver.web.exchange import CLOSE, Exchange, ParsedHeaders, Router, StreamingExchange, Target
 from kvserver.web.gateway import (
     PREFIXES,
     BadTimeoutError,
@@ -28,10 +32,14 @@ from kvserver.web.gateway import (
     error_body,
     read_call_head,
 )
+from kvserver.web.http1 import TornadoExchange
 from kvserver.web.status_pages import ALLOW_GET, Pages
 from kvserver.wire.server import StreamMethod, UnaryMethod
 
+log = logging.getLogger(__name__)
+
 Page = Callable[[Exchange], None]
+_Upgrade = Callable[[Router, TornadoExchange, Target], None]
 
 _UNKNOWN_HOST = (
     "kvserver: plaintext requests for this host are rejected, to prevent DNS rebinding; use HTTPS, or start the "
@@ -39,6 +47,12 @@ _UNKNOWN_HOST = (
 )
 
 _ORIGIN_NOT_ALLOWED = "kvserver: cross-origin requests from {} are not allowed; to allow them, add the origin to --cors"
+
+# Earlier versions buffer a pong for every ping without limit, so a client that never reads could exhaust the memory.
+_WEBSOCKET_TORNADO_MIN = (6, 6)
+_TORNADO_TOO_OLD = (
+    "kvserver: WebSockets need Tornado 6.6 or later, but the server has {}; upgrade it there, or send a POST instead"
+)
 
 _CERTIFICATE_WITH_NAME = (
     "CommonName of client sending a request against gateway will be ignored and not used as expected"
@@ -154,6 +168,7 @@ class Site:
         self._hosts = frozenset(host_whitelist)
         self._metrics_only = metrics_only
         self._content = pages
+        self._start_websocket: _Upgrade | None = None
         self._pages: dict[str, Page] = {"/metrics": pages.metrics, "/health": _get_only(pages.health)}
         self._page_trees: dict[str, Page] = {"/livez": _get_only(pages.livez), "/readyz": _get_only(pages.readyz)}
         if not metrics_only:
@@ -225,23 +240,52 @@ class Site:
 
     def _rpc_target(self, path: str, start_line: RequestStartLine, headers: ParsedHeaders) -> Target:
         origin = headers.get("Origin")
-        if origin is not None and not self._is_allowed(origin, headers.get("Host") or ""):
+        is_handshake = _is_websocket_handshake(start_line, headers)
+        if origin is not None and not self._is_allowed(origin, headers.get("Host") or "", is_handshake):
             # Browsers hide the response from such an origin, but the call would still be executed.
             return _rpc_error_target(Code.PERMISSION_DENIED, _ORIGIN_NOT_ALLOWED.format(origin))
         rpc = self._routes.get(path)
         if rpc is None:
             return _rpc_error_target(Code.NOT_FOUND, "Not Found")
-        if start_line.method != "POST":
+        if start_line.method != "POST" and not (is_handshake and rpc.client_streaming):
             return _rpc_error_target(Code.UNIMPLEMENTED, "Method Not Allowed")
+        if is_handshake and tornado.version_info < _WEBSOCKET_TORNADO_MIN:
+            return _rpc_error_target(Code.UNIMPLEMENTED, _TORNADO_TOO_OLD.format(tornado.version))
         try:
             head = read_call_head(rpc, headers)
         except BadTimeoutError as error:
             return _rpc_error_target(Code.INVALID_ARGUMENT, str(error))
-        return RpcTarget(rpc, head, self._message_bytes_max)
+        target = RpcTarget(rpc, head, self._message_bytes_max)
+        return PageTarget(partial(self._upgrade, target)) if is_handshake else target
 
-    def _is_allowed(self, origin: str, host: str) -> bool:
-        """Return whether an origin may make calls: it is in the CORS list, or is this server itself."""
-        return self._any_origin or origin in self._origins or origin.lower().partition(":")[2] == f"//{host.lower()}"
+    def _upgrade(self, target: Target, handshake: Exchange) -> None:
+        """Respond to a WebSocket handshake, and run ``target`` on the WebSocket."""
+        if not isinstance(handshake, TornadoExchange):
+            handshake.send_text(400, "400 Bad Request: a WebSocket needs HTTP/1.1")
+            return
+
+        def proceed(loading: asyncio.Future[_Upgrade]) -> None:
+            try:
+                self._start_websocket = loading.result()
+            except ImportError:
+                log.exception("failed to load the support for WebSockets")
+                handshake.send_text(500, "Internal Server Error")
+            else:
+                self._start_websocket(self, handshake, target)
+
+        if self._start_websocket is None:
+            asyncio.get_running_loop().run_in_executor(None, _load_websockets).add_done_callback(proceed)
+        else:
+            self._start_websocket(self, handshake, target)
+
+    def _is_allowed(self, origin: str, host: str, is_websocket: bool) -> bool:
+        """Return whether an origin may make calls: it is in the CORS list, or is this server itself.
+
+        ``*`` does not cover WebSockets. A browser sends its client certificate and its cookies for a proxy with a
+        handshake, whereas ``*`` lets no page read the response to a ``POST`` with such credentials.
+        """
+        is_listed = origin in self._origins or (self._any_origin and not is_websocket)
+        return is_listed or origin.lower().partition(":")[2] == f"//{host.lower()}"
 
     def _set_cors_headers(self, headers: ParsedHeaders) -> None:
         origin = "*" if self._any_origin else headers.get("Origin")
@@ -260,6 +304,18 @@ class Site:
             headers.connection = b"Connection: keep-alive\r\n" if wish == "keep-alive" else CLOSE
         elif wish == "close":
             headers.connection = CLOSE
+
+
+def _is_websocket_handshake(start_line: RequestStartLine, headers: ParsedHeaders) -> bool:
+    asks_for_upgrade = (headers.get("Upgrade") or "").lower() == "websocket"
+    return asks_for_upgrade and start_line.method == "GET" and start_line.version == "HTTP/1.1"
+
+
+def _load_websockets() -> _Upgrade:
+    """Import Tornado's web framework. That takes 30 ms, so it waits for the first handshake, and runs on a thread."""
+    from kvserver.web.websocket import upgrade
+
+    return upgrade
 
 
 def _host_name(host: str) -> str:

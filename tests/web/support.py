@@ -11,6 +11,9 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import cast
 
+import pytest
+import tornado
+
 from kvserver.config import Config, address_of
 from kvserver.node.core.transport import Done, Result
 from kvserver.node.service import NodeService
@@ -28,6 +31,9 @@ from kvserver.request_budget import RequestBudget
 from kvserver.web import WebServer
 from kvserver.wire.server import GrpcServer, RequestHead, Responder, ServerStream, StreamMethod, UnaryMethod
 from tests.api.fakes import FakeUsers
+
+HAS_WEBSOCKETS = tornado.version_info >= (6, 6)
+needs_websockets = pytest.mark.skipif(not HAS_WEBSOCKETS, reason="with this Tornado, a handshake gets 501")
 
 
 @dataclass

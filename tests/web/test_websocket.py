@@ -1,0 +1,239 @@
+"""The gateway's streams over a WebSocket. ``test_http`` covers the 501 that a server with an old Tornado sends."""
+
+import asyncio
+import json
+from base64 import b64encode
+from contextlib import asynccontextmanager
+from socket import SO_SNDBUF, SOL_SOCKET
+
+import pytest
+from tornado.httpclient import HTTPClientError, HTTPRequest
+from tornado.websocket import websocket_connect
+
+from kvserver import limits
+from kvserver.config import Config, address_of
+from kvserver.proto.kv_pb2 import Event
+from kvserver.proto.rpc_pb2 import WatchResponse
+from kvserver.server import Server
+from tests.support.waiting import eventually
+from tests.web.support import Raw, handled_calls, needs_websockets, serving
+from tests.web.test_request_budget import SpentBudget
+
+pytestmark = [pytest.mark.asyncio, needs_websockets]
+
+PAGE = "https://admin.example.com"
+HANDSHAKE = {
+    "Connection": "Upgrade",
+    "Upgrade": "websocket",
+    "Sec-WebSocket-Key": "YWFhYWFhYWFhYWFhYWFhYQ==",
+    "Sec-WebSocket-Version": "13",
+}
+TEXT, PING = 0x81, 0x89
+LARGE_BYTES = 2 * limits.WIRE_STREAM_HIGH_WATER_BYTES
+
+
+@asynccontextmanager
+async def opened(port, path="lease/keepalive", subprotocols=None, **headers):
+    request = HTTPRequest(f"ws://127.0.0.1:{port}/v3/{path}", headers=headers)
+    socket = await websocket_connect(request, subprotocols=subprotocols)
+    try:
+        yield socket
+    finally:
+        socket.close()
+
+
+async def read(socket):
+    return json.loads(await asyncio.wait_for(socket.read_message(), 10))
+
+
+@asynccontextmanager
+async def unread(served):
+    """Open a WebSocket on which the test writes frames, and which reads only when the test does."""
+    raw = await served.connect()
+    try:
+        head = "".join(f"{name}: {value}\r\n" for name, value in HANDSHAKE.items())
+        await raw.send(f"GET /v3/watch HTTP/1.1\r\nHost: x\r\n{head}\r\n".encode())
+        assert (await raw.head())[0] == 101
+        yield raw
+    finally:
+        raw.writer.transport.abort()
+
+
+def frame(first_byte, payload):
+    """Return a client's frame. Its mask is zero, which leaves the payload unchanged."""
+    size = bytes([0x80 | len(payload)]) if len(payload) < 126 else b"\xfe" + len(payload).to_bytes(2)
+    return bytes([first_byte]) + size + bytes(4) + payload
+
+
+async def fill_the_socket(served, raw):
+    """Start a call, and send it a response that is larger than the kernel buffers. Return the call."""
+    await raw.send(frame(TEXT, b"{}"))
+    await eventually(lambda: served.rpcs.streams)
+    (call,) = served.rpcs.streams
+    call.stream._exchange._socket.socket.setsockopt(SOL_SOCKET, SO_SNDBUF, 32_768)
+    await raw.reader.readuntil(b"}}")
+    call.stream.send(WatchResponse(cancel_reason="x" * LARGE_BYTES).SerializeToString())
+    await eventually(lambda: call.stream._exchange._socket.writing())
+    return call
+
+
+async def test_each_request_gets_one_message_and_closing_ends_the_call():
+    async with serving() as served:
+        async with opened(served.port) as socket:
+            await socket.write_message('{"ID":1}{"ID":2}')
+            await socket.write_message(b'{"ID":3}', binary=True)
+            for lease in "123":
+                assert await socket.read_message() == f'{{"result":{{"ID":"{lease}","TTL":"9"}}}}'
+        await eventually(served.rpcs.streams[0].was_closed.is_set)
+        assert handled_calls(served) == {("LeaseKeepAlive", "Canceled"): 1}
+        await eventually(
+            lambda: 'kvserver_client_connections{protocol="http"} 0' in served.web.metrics.render().decode()
+        )
+
+
+async def test_response_that_is_converted_in_slices_is_one_message():
+    events = [Event(kv={"key": b"k", "value": bytes(100)})] * 4000
+    async with serving() as served, opened(served.port, "watch") as socket:
+        await socket.write_message("{}")
+        await read(socket)
+        for _ in range(2):
+            served.rpcs.streams[0].stream.send(WatchResponse(events=events).SerializeToString())
+        assert [len((await read(socket))["result"]["events"]) for _ in range(2)] == [4000, 4000]
+
+
+@pytest.mark.parametrize(
+    ("message", "error_codes", "close_code"),
+    [("hello", [2], 1011), (" " * (limits.WEBSOCKET_MESSAGE_BYTES_MAX + 1), [], 1009)],
+    ids=["not JSON", "too large"],
+)
+async def test_bad_first_message_closes_the_socket(message, error_codes, close_code):
+    async with serving() as served, opened(served.port) as socket:
+        await socket.write_message(message)
+        codes = []
+        while response := await socket.read_message():
+            codes.append(json.loads(response)["code"])
+        assert (codes, socket.close_code) == (error_codes, close_code)
+
+
+@pytest.mark.parametrize(
+    ("flags", "path", "headers", "status"),
+    [
+        ({}, "kv/put", {}, 501),
+        ({}, "election/observe", {}, 501),
+        ({}, "watch", {"Origin": PAGE}, 403),
+        ({"cors": ("https://other.example.com",)}, "watch", {"Origin": PAGE}, 403),
+        ({"host_whitelist": ("example.com",)}, "watch", {}, 421),
+        ({"enable_grpc_gateway": False}, "watch", {}, 404),
+    ],
+)
+async def test_handshake_is_rejected(flags, path, headers, status):
+    async with serving(**flags) as served:
+        with pytest.raises(HTTPClientError, match=str(status)):
+            async with opened(served.port, path, **headers):
+                pass
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"), [({"Sec-WebSocket-Version": "1"}, 426), ({"Connection": "x"}, 400), ({"Host": "a,b"}, 400)]
+)
+async def test_malformed_handshake_leaves_the_connection_usable(headers, status):
+    async with serving() as served:
+        client = await served.connect()
+        assert (await client.request("GET", "/v3/watch", headers=HANDSHAKE | headers)).status == status
+        assert (await client.request("GET", "/health")).status == 200
+        await client.close()
+
+
+async def test_own_origin_and_one_that_cors_names_are_accepted():
+    async with serving(cors=("*", PAGE)) as served:
+        for origin in (PAGE, f"http://127.0.0.1:{served.port}"):
+            async with opened(served.port, Origin=origin) as socket:
+                await socket.write_message("{}")
+                assert "result" in await read(socket)
+
+
+@pytest.mark.parametrize("has_request", [False, True])
+async def test_shutdown_ends_the_call_without_waiting_for_the_clients_close_frame(has_request):
+    async with serving() as served, unread(served) as raw:
+        if has_request:
+            await raw.send(frame(TEXT, b"{}"))
+            await eventually(lambda: served.rpcs.streams)
+        await served.web.drain(2)
+        assert 'kvserver_client_connections{protocol="http"} 0' in served.web.metrics.render().decode()
+        rest = await raw.ended()
+        assert b'{"error":{"code":14,' in rest
+        assert rest.endswith(b"\x88\x02" + (1001).to_bytes(2))
+
+
+async def test_client_that_does_not_read_is_not_read_until_it_does():
+    async with serving() as served, unread(served) as raw:
+        call = await fill_the_socket(served, raw)
+        counts = call.stream._rpc.counts
+        await raw.send(frame(TEXT, b"{}") * 3)
+        await eventually(lambda: counts.messages_received > 1)
+        assert counts.messages_received == 2
+        assert served.grpc.budget.used_bytes > LARGE_BYTES
+
+        await raw.reader.readexactly(LARGE_BYTES)
+        await eventually(lambda: counts.messages_received == 4)
+
+
+async def test_disconnect_of_a_paused_client_releases_its_responses():
+    async with serving() as served:
+        async with unread(served) as raw:
+            call = await fill_the_socket(served, raw)
+            await raw.send(frame(TEXT, b"{}") * 3)
+            await eventually(lambda: call.stream._rpc.counts.messages_received == 2)
+        await eventually(call.was_closed.is_set)
+        assert served.grpc.budget.used_bytes == 0
+
+
+async def test_pings_of_a_client_that_does_not_read_get_a_bounded_number_of_pongs():
+    async with serving() as served, unread(served) as raw:
+        call = await fill_the_socket(served, raw)
+        await raw.send(frame(PING, b"ping") * 1000 + frame(TEXT, b"{}"))
+        await eventually(lambda: call.stream._rpc.counts.messages_received == 2)
+        await raw.reader.readexactly(LARGE_BYTES)
+        assert 0 < (await raw.reader.readuntil(b'{"result"')).count(b"ping") <= 2
+
+
+async def test_incomplete_request_waits_for_the_request_budget():
+    spent = SpentBudget()
+    async with serving(requests=spent.budget) as served, opened(served.port) as socket:
+        for part in ('{"ID":1,"padding":"', "x" * 60_000, "x" * 60_000, '"}'):
+            await socket.write_message(part)
+        await eventually(lambda: spent.budget.waiting)
+        assert not served.rpcs.streams
+        spent.budget.release(spent.holder)
+        spent.timer.advance(0)
+        assert (await read(socket))["result"]["ID"] == "1"
+        assert spent.budget.used_bytes == 0
+
+
+async def test_watch_needs_a_token_in_a_header_or_subprotocol_and_never_takes_one_from_a_cookie(tmp_path):
+    config = Config(data_dir=str(tmp_path), listen_client_urls=("http://127.0.0.1:0",), bcrypt_cost=4)
+    async with Server(config) as server:
+        port = address_of(server.client_url).port
+        client = Raw(*await asyncio.open_connection("127.0.0.1", port))
+        root = {"name": "root", "password": "secret"}
+        for path, body in [
+            ("user/add", root),
+            ("role/add", {"name": "root"}),
+            ("user/grant", {"user": "root", "role": "root"}),
+            ("enable", {}),
+            ("authenticate", root),
+        ]:
+            answer = await client.request("POST", f"/v3/auth/{path}", json.dumps(body).encode())
+        token = answer.json["token"]
+        await client.close()
+
+        async def may_watch(**options):
+            async with opened(port, "watch", **options) as socket:
+                await socket.write_message({"create_request": {"key": b64encode(b"k").decode()}})
+                return not (await read(socket))["result"].get("canceled")
+
+        assert await may_watch(Authorization=token)
+        assert await may_watch(subprotocols=["Bearer", token])
+        assert not await may_watch(subprotocols=["Bearer", "wrong"])
+        assert not await may_watch(Cookie=f"token={token}")
+        assert not await may_watch()
