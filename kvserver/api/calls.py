@@ -161,11 +161,15 @@ def _timed_completion(times: RequestTimes, name: str) -> Completion:
 
 def reject(conn: Responder, stream_id: int, method: str, error: Exception) -> None:
     """Fail a call with the error for an exception that its handler caught."""
-    if isinstance(error, DecodeError):
-        error = decode_error(error)
-    elif not isinstance(error, KvError):
-        error = internal_error(method)
-    conn.fail(stream_id, error.code, error.message)
+    if isinstance(error, KvError):
+        rejection = error
+    elif isinstance(error, DecodeError):
+        rejection = decode_error(error)
+    else:
+        rejection = internal_error(method)
+    # If a future holds the exception, its traceback forms a reference cycle that keeps the request in memory.
+    error.__traceback__ = None
+    conn.fail(stream_id, rejection.code, rejection.message)
 
 
 def certificate_name(conn: object) -> str:

@@ -12,7 +12,6 @@ from kvserver.api.streams import TaskCall, checked
 from kvserver.api.wait_queue import (
     ClientCall,
     Events,
-    as_client_errors,
     clean_up,
     contender_key,
     created_at,
@@ -197,28 +196,23 @@ def methods(node: NodeService) -> dict[bytes, StreamMethod]:
 
     async def campaign_call(message: bytes, call: TaskCall) -> bytes:
         request = CampaignRequest.FromString(message)
-        with as_client_errors():
-            return (await campaign(node, request)).SerializeToString()
+        return (await campaign(node, request)).SerializeToString()
 
     async def proclaim_call(message: bytes, call: TaskCall) -> bytes:
         request = ProclaimRequest.FromString(message)
-        with as_client_errors():
-            return (await proclaim(node, request)).SerializeToString()
+        return (await proclaim(node, request)).SerializeToString()
 
     async def resign_call(message: bytes, call: TaskCall) -> bytes:
         request = ResignRequest.FromString(message)
-        with as_client_errors():
-            return (await resign(node, request)).SerializeToString()
+        return (await resign(node, request)).SerializeToString()
 
     async def leader_call(message: bytes, call: TaskCall) -> bytes:
         request = LeaderRequest.FromString(message)
-        with as_client_errors():
-            return (await leader(node, request)).SerializeToString()
+        return (await leader(node, request)).SerializeToString()
 
     async def observe_call(message: bytes, call: TaskCall) -> None:
         request = LeaderRequest.FromString(message)
-        with as_client_errors():
-            await observe(node, request, call)
+        await observe(node, request, call)
 
     calls = {
         "Campaign": campaign_call,

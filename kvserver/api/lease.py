@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import lru_cache
 
 from google.protobuf.message import DecodeError
@@ -70,9 +69,6 @@ class KeepAliveCall(StreamCall):
         self._half_closed = True
         if not self._outstanding:
             self.stream.finish()
-
-    def reauthorize(self, request: object, check: Callable[[object], None]) -> None:
-        """Keep the stream open: each renewal is authorized separately."""
 
     def _respond(self, result: Result) -> None:
         self._outstanding -= 1

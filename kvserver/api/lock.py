@@ -13,7 +13,6 @@ from kvserver import errors
 from kvserver.api.streams import TaskCall, checked
 from kvserver.api.wait_queue import (
     ClientCall,
-    as_client_errors,
     clean_up,
     contender_key,
     created_at,
@@ -100,13 +99,11 @@ def methods(node: NodeService) -> dict[bytes, StreamMethod]:
 
     async def lock_call(message: bytes, call: TaskCall) -> bytes:
         request = LockRequest.FromString(message)
-        with as_client_errors():
-            return (await lock(node, request)).SerializeToString()
+        return (await lock(node, request)).SerializeToString()
 
     async def unlock_call(message: bytes, call: TaskCall) -> bytes:
         request = UnlockRequest.FromString(message)
-        with as_client_errors():
-            return (await unlock(node, request)).SerializeToString()
+        return (await unlock(node, request)).SerializeToString()
 
     return {
         PREFIX + b"Lock": StreamMethod(checked(node, partial(ClientCall, name="Lock", method=lock_call))),

@@ -65,17 +65,12 @@ class StreamCall:
         """Reject an unauthorized message, which is not passed to :meth:`on_message`."""
         self.end(error)
 
-    def reauthorize(self, request: object, check: Callable[[object], None]) -> None:
-        """Recheck permissions after users or roles have changed, and end whatever is no longer permitted.
+    def reauthorize(self, check: Callable[[object], None]) -> None:
+        """End whatever this call still does for an earlier request that is no longer permitted.
 
         Args:
-            request: the last authorized message.
             check: raises :class:`KvError` if a request is not permitted.
         """
-        try:
-            check(request)
-        except KvError as error:
-            self.reject(error)
 
 
 class RejectedStream(StreamCall):
@@ -155,17 +150,7 @@ class AuthorizedCall(StreamCall):
     backlog is processed, and ``Authorizer.backlogs`` bounds its size.
     """
 
-    __slots__ = (
-        "_authorizing",
-        "_call",
-        "_caller",
-        "_has_backlog",
-        "_held",
-        "_is_processing",
-        "_policy",
-        "_request",
-        "_users",
-    )
+    __slots__ = ("_authorizing", "_call", "_caller", "_has_backlog", "_held", "_is_processing", "_policy", "_users")
 
     def __init__(self, users: Authorizer, call: StreamCall) -> None:
         super().__init__(call.stream)
@@ -178,7 +163,6 @@ class AuthorizedCall(StreamCall):
         self._held: deque[bytes | None] = deque()
         """Messages received while another was being authorized. None marks the half-close."""
         self._caller: Caller | None = None
-        self._request: object = None
         users.keep(self)
 
     @property
@@ -186,10 +170,9 @@ class AuthorizedCall(StreamCall):
         """Whether the call is still open."""
         return not self.stream.closed
 
-    def reauthorize(self, request: object = None, check: Callable[[object], None] | None = None) -> None:
-        """Recheck the last authorized request."""
-        if self._request is not None:
-            self._call.reauthorize(self._request, partial(self._users.check, self.stream.head.path, self._caller))
+    def reauthorize(self, check: Callable[[object], None] | None = None) -> None:
+        """Recheck the wrapped call for the caller of its last authorized request."""
+        self._call.reauthorize(partial(self._users.check, self.stream.head.path, self._caller))
 
     def on_message(self, message: bytes, /) -> None:
         self._held.append(message)
@@ -267,7 +250,8 @@ class AuthorizedCall(StreamCall):
             self._authorizing = False
             if not self.stream.closed:
                 self._caller = caller
-                self._request = request
+                if isinstance(self._call, TaskCall):
+                    self._call.authorized_request = request
                 self._call.on_message(message)
             self._process_held()
 
@@ -322,7 +306,7 @@ class TaskCall(StreamCall):
     asyncio.CancelledError`` or ``finally``. Its return value is the final response.
     """
 
-    __slots__ = ("_method", "_name", "_task", "drained")
+    __slots__ = ("_method", "_name", "_task", "authorized_request", "drained")
 
     def __init__(
         self, stream: ServerStream, name: str, method: Callable[[bytes, TaskCall], Coroutine[None, None, bytes | None]]
@@ -331,6 +315,8 @@ class TaskCall(StreamCall):
         self._name = name
         self._method = method
         self._task: asyncio.Task[None] | None = None
+        self.authorized_request: object = None
+        """The parsed request while the task runs, if authentication is enabled."""
         self.drained = asyncio.Event()
         """Set whenever the send buffer drains; coroutines wait on it for backpressure."""
 
@@ -342,7 +328,14 @@ class TaskCall(StreamCall):
         task = asyncio.get_running_loop().create_task(self._run(message))
         self._task = task
         _tasks.add(task)
-        task.add_done_callback(_tasks.discard)
+        task.add_done_callback(self._forget)
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        # The call and its stream refer to each other, so only the garbage collector frees them. The request may be
+        # large, and must not wait for that.
+        _tasks.discard(task)
+        self._task = None
+        self.authorized_request = None
 
     def on_half_close(self) -> None:
         if self._task is None:
@@ -359,6 +352,14 @@ class TaskCall(StreamCall):
         super().end(error)
         self.on_closed()
 
+    def reauthorize(self, check: Callable[[object], None]) -> None:
+        if self.authorized_request is None:
+            return
+        try:
+            check(self.authorized_request)
+        except KvError as error:
+            self.reject(error)
+
     async def send(self, message: bytes, budget: ResponseBudget | None = None) -> None:
         """Send a message, and wait while the send buffer is above the high-water mark.
 
@@ -371,16 +372,19 @@ class TaskCall(StreamCall):
             stream.notify_when_drained()
             await self.drained.wait()
 
+    def _fail(self, error: KvError) -> None:
+        """End the call with an error that its coroutine has raised."""
+        self.stream.finish(error.code, error.message)
+
     async def _run(self, message: bytes) -> None:
         stream = self.stream
         try:
-            try:
-                async with asyncio.timeout(stream.head.timeout_seconds):
-                    response = await self._method(message, self)
-            except TimeoutError:
-                raise DeadlineExceededError from None
+            async with asyncio.timeout(stream.head.timeout_seconds):
+                response = await self._method(message, self)
+        except TimeoutError:
+            stream.finish(DeadlineExceededError.code, DeadlineExceededError.message)
         except KvError as error:
-            stream.finish(error.code, error.message)
+            self._fail(error)
         except DecodeError as error:
             rejection = decode_error(error)
             stream.finish(rejection.code, rejection.message)

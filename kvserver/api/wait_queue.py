@@ -12,8 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 
 from kvserver.api.streams import TaskCall
 from kvserver.errors import Code, KvError
@@ -56,25 +55,16 @@ def as_client_error(error: KvError) -> KvError:
     return error if error.code in (Code.UNAVAILABLE, Code.UNKNOWN) else KvError(error.message, Code.UNKNOWN)
 
 
-@contextmanager
-def as_client_errors() -> Iterator[None]:
-    """Convert node errors with :func:`as_client_error`."""
-    try:
-        yield
-    except KvError as error:
-        converted = as_client_error(error)
-        if converted is error:
-            raise
-        raise converted from error
-
-
 class ClientCall(TaskCall):
-    """A call built on other services; its rejections are converted like their errors."""
+    """A call built on other services; its errors and rejections are converted with :func:`as_client_error`."""
 
     __slots__ = ()
 
     def reject(self, error: KvError) -> None:
         self.end(as_client_error(error))
+
+    def _fail(self, error: KvError) -> None:
+        super()._fail(as_client_error(error))
 
 
 def contender_key(name: bytes, lease_id: int) -> bytes:

@@ -132,7 +132,7 @@ class WatchCall(StreamCall):
             WatchResponse(watch_id=INVALID_WATCH_ID, created=True, canceled=True, cancel_reason=_as_status(error))
         )
 
-    def reauthorize(self, request: object, check: Callable[[object], None]) -> None:
+    def reauthorize(self, check: Callable[[object], None]) -> None:
         """Cancel the watchers on keys that the client may no longer read. etcd keeps delivering to them."""
         for watcher in list(self._watches.watchers.values()):
             end = EVERY_KEY if watcher.end is None else watcher.end

@@ -104,17 +104,24 @@ async def outcome(method: Callable[[*Arguments, Done], None], *args: *Arguments)
         KvError: the call failed.
     """
     future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+    # A raised error's traceback leads to this frame and to the future. If either still held the error, that reference
+    # cycle would keep the request in memory until the next garbage collection.
+    failures: list[KvError] = []
 
     def done(result: Result) -> None:
         if future.done():
             return
         if isinstance(result, KvError):
-            future.set_exception(result)
+            failures.append(result)
+            future.set_result(b"")
         else:
             future.set_result(whole(result))
 
     method(*args, done)
-    return await future
+    response = await future
+    if failures:
+        raise failures.pop()
+    return response
 
 
 class LocalReads(Protocol):

@@ -133,6 +133,8 @@ class MemberChanges:
     def _end(self, local: _LocalRequest, result: Result) -> None:
         if local in self._local_requests:
             del self._local_requests[local]
+            # The completion refers to the request, so only the garbage collector could free the two.
+            local.leader_call = None
             local.done(result)
 
     def _tick_local(self, local: _LocalRequest, is_leaderless: bool) -> None:
@@ -164,7 +166,7 @@ class MemberChanges:
             if self._settings.strict_reconfig_check:
                 check_quorum_safety(membership, change, {self._raft.id})
         except KvError as error:
-            return error
+            return error.as_result()
         return errors.UnhealthyError()
 
     def _error_if_in_effect(self, change: ConfChange) -> KvError | None:
@@ -232,7 +234,7 @@ class MemberChanges:
             except ProposalDroppedError:
                 return  # an earlier change is not applied yet, or a leadership transfer is in progress
             except KvError as error:
-                result = error
+                result = error.as_result()
             requests.popleft()
             request.done(result)
 

@@ -380,5 +380,5 @@ class ProposalForwarding:
         except ProposalDroppedError:
             return errors.NotLeaderError()
         except KvError as error:
-            return error
+            return error.as_result()
         return b""

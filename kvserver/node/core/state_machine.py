@@ -742,7 +742,7 @@ class StateMachine:
             except KvError as error:
                 log.warning("the membership change at index %d has no effect: %s", entry.index, error)
                 self.conf_changes.append(_void(change))
-                return error
+                return error.as_result()
             log.info("changed the membership: %s", _described(change))
             for single in change.changes:
                 if self.membership.get(single.node_id) is None:
