@@ -18,6 +18,7 @@ from kvserver.node.core.transport import Result
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeRequest, RangeResponse
 from kvserver.raft import Entry
+from tests.auth.lease_model import UncachedChecks
 
 
 class Row(NamedTuple):
@@ -95,6 +96,7 @@ class History:
 
     def __init__(self) -> None:
         self.machine = new_machine()
+        self.machine.checks = UncachedChecks(self.machine.auth, self.machine.lessor)
         self.log: list[Entry] = []
         self.responses: dict[int, bytes | type[KvError]] = {}
         self.states = {0: state_of(self.machine)}

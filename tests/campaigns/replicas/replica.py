@@ -5,7 +5,11 @@ from __future__ import annotations
 import io
 from collections import Counter, deque
 from collections.abc import Generator, Iterator
+from functools import partial
+from itertools import product
 
+from kvserver.auth.requests import RequestChecks
+from kvserver.auth.store import Identity
 from kvserver.bbolt.contents import Contents
 from kvserver.errors import CompactedError, FutureRevisionError, StateReplacedError
 from kvserver.mvcc import Store
@@ -15,6 +19,7 @@ from kvserver.node.core.backup_stream import DatabaseStream
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.start.replay import replay
 from kvserver.proto.rpc_pb2 import RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse
+from tests.auth.lease_model import UncachedChecks, verdict
 from tests.campaigns.replicas.history import (
     History,
     check_equal,
@@ -25,7 +30,7 @@ from tests.campaigns.replicas.history import (
     state_of,
 )
 from tests.campaigns.replicas.watchers import ALL_WATCHERS, CheckingSink
-from tests.campaigns.replicas.workload import Dice, Workload
+from tests.campaigns.replicas.workload import USERS, Dice, Workload
 
 JOBS_MAX = 4
 STEPS_MAX = 100_000
@@ -65,6 +70,7 @@ class Replica:
                 self._add_job: 5,
                 self._read_immediately: 3,
                 self._tick: 3,
+                self._check_leases: 3,
                 lambda: sink.set_full(self._dice.chance(0.25)): 3,
                 lambda: self._watch(sink): 2,
                 sink.stream.request_progress: 2,
@@ -242,6 +248,19 @@ class Replica:
         dice = self._dice
         start = dice.choice([0, max(1, self.machine.store.revision + dice.randint(-12, 5))])
         sink.watch(**self._workload.key_range(), start_revision=start, prev_kv=dice.chance(0.5))
+
+    def _check_leases(self) -> None:
+        """Authorize renewals or listings of keys, which warms the leases' caches on this replica alone."""
+        machine = self.machine
+        if not machine.auth.enabled or self._entry is not None:
+            return
+        reference = UncachedChecks(machine.auth, machine.lessor)
+        check = RequestChecks.lease_write if self._dice.chance(0.8) else RequestChecks.lease_read
+        for user, lease_id in product(USERS, machine.lessor.leases()):
+            who = Identity(user, machine.auth.revision)
+            expected = verdict(partial(check, reference), who, lease_id)
+            check_equal("verdict on a lease", verdict(partial(check, machine.checks), who, lease_id), expected)
+            self._counts["lease verdicts"] += 1
 
     def _tick(self) -> None:
         self._ticks += 1

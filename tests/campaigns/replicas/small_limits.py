@@ -10,6 +10,7 @@ _LIMITS = {
     "kvserver.limits": {
         "APPLY_KEYS_AT_ONCE": 5,
         "CREATE_ORDER_CHANGES_MAX": 30,
+        "LEASE_KEYS_UNCACHED_MAX": 1,
         "LEASE_LIST_SLICE": 2,
         "MOD_ORDER_BYTES_PER_KEY": 5000,
         "MVCC_COMPACTION_SLICE_RECORDS": 2,

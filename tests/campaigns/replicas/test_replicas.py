@@ -18,7 +18,16 @@ def run_campaign(*arguments: str) -> subprocess.CompletedProcess[str]:
 def test_replicas_agree_on_every_path() -> None:
     done = run_campaign("--runs=10")
     assert done.returncode == 0, done.stderr + done.stdout
-    for checked in ("backups", "entries", "events", "hashes", "installed snapshots", "reads", "restarts"):
+    for checked in (
+        "backups",
+        "entries",
+        "events",
+        "hashes",
+        "installed snapshots",
+        "lease verdicts",
+        "reads",
+        "restarts",
+    ):
         assert checked in done.stdout
 
 
@@ -29,11 +38,13 @@ def test_replicas_agree_on_every_path() -> None:
         ("follower-skips-txns", "wrong revision after entry"),
         ("snapshot-detaches-keys", "wrong leased keys after entry"),
         ("backup-sorts-leases-by-id", "keys out of order"),
+        ("lease-check-skips-new-keys", "PermissionDeniedError"),
+        ("lease-cache-outlives-a-revocation", "wrong revision after entry"),
         ("watchers-miss-a-snapshot", "wrong events"),
     ],
 )
 def test_short_run_finds_a_planted_bug(bug: str, failure: str) -> None:
-    done = run_campaign("--runs=10", f"--planted={bug}")
+    done = run_campaign("--runs=20", f"--planted={bug}")
     assert done.returncode == 1
     assert failure in done.stderr
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import product
 from random import Random
 from typing import TypeVar
 
@@ -19,6 +20,9 @@ T = TypeVar("T")
 
 KEYS = [bytes([letter, digit]) for letter in b"abc" for digit in b"012345"]
 LEASE_IDS = (1, 48, -5, 2**63 - 1, -(2**63))
+PREFIXES = [{"key": bytes([letter]), "range_end": bytes([letter + 1])} for letter in b"abc"]
+USERS = ("app", "other")
+"""The users without the role ``root``. Each starts with a role of its own name."""
 
 
 class Dice(Random):
@@ -47,10 +51,13 @@ class Workload:
         """Yield the entries that set the data format and, in some runs, enable authentication."""
         yield log_records.FORMAT_VERSION + cluster_version_of(PEER_VERSION).encode()
         if self._has_users:
-            for name in ("root", "app"):
+            for name in ("root", *USERS):
                 yield _auth_change("UserAdd", name=name)
                 yield _auth_change("RoleAdd", name=name)
                 yield _auth_change("UserGrantRole", user=name, role=name)
+            for role, span in product(USERS, PREFIXES):
+                permission = Permission(permType=Permission.READWRITE, **span)
+                yield _auth_change("RoleGrantPermission", name=role, perm=permission)
             yield _auth_change("AuthEnable")
 
     def entry(self) -> bytes:
@@ -70,7 +77,7 @@ class Workload:
         )
         if self._has_users:
             auth_revision = self._machine.auth.revision - (1 if dice.chance(0.03) else 0)
-            data = log_records.encode_name(dice.choice(["root", "root", "app"]), auth_revision) + data
+            data = log_records.encode_name(dice.choice(["root", "root", *USERS]), auth_revision) + data
         if dice.chance(0.3):
             data = log_records.FORWARDED.ljust(log_records.FORWARDED_BYTES, b"\0") + data
         return data
@@ -108,7 +115,7 @@ class Workload:
             request.value = dice.randbytes(dice.choice([0, 1, 1, 3, 130]))
         if dice.chance(0.04):
             request.ignore_lease = True
-        elif dice.chance(0.3):
+        elif dice.chance(0.7 if self._has_users else 0.3):
             granted = self._machine.lessor.leases() or [0]
             request.lease = dice.choice(LEASE_IDS if dice.chance(0.1) else granted)
         return request
@@ -168,10 +175,18 @@ class Workload:
         return log_records.COMPACT + pb.CompactionRequest(revision=revision).SerializeToString()
 
     def _permission_entry(self) -> bytes:
-        if self._dice.chance(0.3):
-            return _auth_change("RoleRevokePermission", role="app", **self.key_range())
-        permission = Permission(permType=self._dice.choice(Permission.Type.values()), **self.key_range())
-        return _auth_change("RoleGrantPermission", name="app", perm=permission)
+        dice = self._dice
+        user, role = dice.choices(USERS, k=2)
+        span = dice.choice(PREFIXES) if dice.chance(0.7) else self.key_range()
+        permission = Permission(permType=dice.choice([*Permission.Type.values(), Permission.READWRITE]), **span)
+        return dice.call_one(
+            {
+                lambda: _auth_change("RoleGrantPermission", name=role, perm=permission): 6,
+                lambda: _auth_change("RoleRevokePermission", role=role, **span): 3,
+                lambda: _auth_change("UserGrantRole", user=user, role=role): 2,
+                lambda: _auth_change("UserRevokeRole", name=user, role=role): 1,
+            }
+        )
 
 
 def _auth_change(rpc: str, **fields: object) -> bytes:
