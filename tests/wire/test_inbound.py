@@ -202,3 +202,24 @@ def test_every_call_ends_and_nothing_leaks_under_cancellations_stalls_and_discon
     assert all(outcome.done() for _, outcome in calls)
     assert {outcome.error.message for _, outcome in calls if outcome.error} <= {"lost", "etcdserver: too many requests"}
     assert (network.budget.used_bytes, network.budget.waiting) == (0, 0)
+
+
+@pytest.mark.parametrize("size", [100, 30_000, 100_000])
+def test_paused_stream_gets_about_one_window_and_resumes(size: int) -> None:
+    network = Network(RequestShares(MIB, 4 * MIB))
+    client = network.connect()
+    stream = Recorder(client)
+    client.start_stream(stream, b"/test.Echo/Chat")
+    network.settle()
+    [chat] = network.server.chats
+    chat.stream.pause_requests(True)
+    count = MIB // size
+    for _ in range(count):
+        stream.send_framed(message(bytes(size)))
+    other = call(client, 200_000)
+    network.finish()
+    assert 0 < len(chat.events) * size <= LIMITS.stream_window_bytes + size
+    assert other.result == b"200000"
+    chat.stream.pause_requests(False)
+    network.settle()
+    assert len(chat.events) == count
