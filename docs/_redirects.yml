@@ -293,10 +293,13 @@ reference/flags#not-supported-yet-and-refused: reference/server#flags
 reference/index#timeouts-and-outages: reference/timeouts#requests
 reference/integration-options#other-differences-from-grpcios-channels: reference/integrations#recipesintegrationsgrpc
 reference/integrations#other-differences-from-grpcios-channels: reference/integrations#recipesintegrationsgrpc
+reference/jobs#cancel-a-job: how-to/background-tasks#delay-inspect-and-cancel-a-job
+reference/jobs#retries: how-to/background-tasks#retries-and-the-dead-letter-queue
 reference/limits#library-kvctl-and-console: reference/limits#recipes
 reference/locks#lock-timeout: reference/timeouts#waiting-for-a-lock
 reference/messages#items-are-not-processed: reference/messages#jobs-are-not-processed
 reference/messages#items-are-processed-twice: reference/messages#a-job-runs-twice
+reference/pubsub#example: tutorials/publish-subscribe
 reference/pubsub#timeouts: reference/timeouts#subscribers-that-keep-running
 reference/recipes#configuration: reference/config
 reference/recipes#elections: reference/locks#elections
