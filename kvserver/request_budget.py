@@ -456,7 +456,8 @@ class RequestBudget:
             for sender, uploads in list(lane.uploads.items()):
                 if self._ticks - uploads.progress_tick >= _STALL_TICKS:
                     self._stall(sender, list(uploads.reservations))
-            if self._held_back:  # they need the part of the buffer that silent requests take
+            # Held-back requests are waiting for buffer space, so take it from the requests that have stopped sending.
+            if self._held_back:
                 for waiter in list(lane.incomplete):
                     if waiter.state is _State.BUFFERING and self._is_silent(waiter):
                         self._move(waiter, _State.IDLE)

@@ -182,7 +182,8 @@ class _PageRead:
             found = yield from self._matches(index, limit, is_descending)
             records = list(found.values())
         else:
-            # With m matches, a scan reads about limit * count / m keys, each four times as fast.
+            # With m matches, a scan in key order reads about limit * count / m keys. Scanning a key costs a quarter of
+            # fetching a match, so both methods cost the same at ``matches_max``.
             matches_max = isqrt(limit * self._count) // 2
             found = yield from self._matches(index, matches_max, is_descending)
             if len(found) > matches_max:

@@ -79,7 +79,7 @@ async def is_from(certificate: Certificate, address: str, resolve: Resolve) -> b
         if not isinstance(error, _MismatchError):
             raise error
 
-    # The lookups are staggered, because a certificate that the members share also names those whose lookups hang.
+    # Members may share a certificate. It can then name a host whose DNS lookup hangs, so the lookups are staggered.
     hosts = [address, *(name for name in names if not name.startswith("*."))]
     return bool(await first_to_connect(hosts, confirm, lambda _: None, skip_mismatch))
 

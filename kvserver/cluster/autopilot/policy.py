@@ -446,7 +446,8 @@ class HealingPolicy:
     def _namesake(self, voter: Member) -> Member | None:
         """Return the running member with a silent voter's name, or the spare at its address."""
         same = [one for one in self._spares if _is_same_machine(one, voter)]
-        # A voter at that address has moved there, and the silent voter may be about to move too.
+        # Other voters match only by name. If one has the silent voter's address, it has merely moved to that address,
+        # and the silent voter may be about to return at a new one.
         same += [one for one in self._voters if one is not voter and one.name and one.name == voter.name]
         return next((member for member in same if not self.detector.is_silent(member.member_id)), None)
 

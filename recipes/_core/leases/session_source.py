@@ -231,7 +231,9 @@ class SharedSession(ExclusiveSessionSource):
         if self._check is not None and not self._check.done():
             await result_of(self._check)  # it may have been answered before the permission was revoked
         await result_of(self._start_check(self._check_renewal_and_keys, log_failure=False))
-        async with self._opening:  # during a move, the check has tested the new lease
+        # If the handlers are being moved to a new lease, the check has tested that lease and found nothing wrong. Wait
+        # until the move has ended, because only then is ``_replaced_at`` set.
+        async with self._opening:
             return now() - self._replaced_at < RECOVERY_SECONDS
 
     def _lease_changed(self, state: SessionState) -> None:

@@ -145,6 +145,7 @@ class Candidates:
         if len(won) < len(chains) or (self._has_random_spares and len(chains) > 1):
             self.invalidate()
         elif len(chains[0]) > 1:
-            # The rest of a batch whose head was gone may still be free, so lower priorities need a new scan.
+            # The txn skips a whole batch if its first item is taken, but the batch's other items may still be free.
+            # Drop the candidates of lower priorities, so that none of them overtakes those items before the next scan.
             priority = chains[0][0].priority
             self.free = [place for place in self.free if place not in won and place.priority == priority]

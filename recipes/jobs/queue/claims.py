@@ -231,7 +231,8 @@ class Claimer:
                     continue
                 if is_record_newer and (stored.metadata or stored.place) and not (stored.count or stored.is_settled):
                     stored = replace(stored, running=1)  # the producer's record is marked, so the item may have begun
-                unsettled = stored.running + 1 if stored.count else 1  # a mark is no attempt
+                # If no attempt was counted, ``running`` only shows that the item was prefetched, so it is not added.
+                unsettled = stored.running + 1 if stored.count else 1
                 tries = replace(stored, count=stored.count + 1, running=unsettled)
                 claimed = claimed._replace(tries=tries, crashes=stored.running)
                 is_from_producer = record is not None and record.version == 1 and not (stored.count or stored.running)

@@ -178,7 +178,8 @@ class _WakeupFilter:
     def _forward(self) -> None:
         with suppress(BlockingIOError):
             numbers = self._reader.recv(4096)
-            if self._interception.is_installed:  # otherwise nothing would deliver it later
+            # Hold the signal back only while our handler is installed, because that handler delivers it later.
+            if self._interception.is_installed:
                 numbers = numbers.replace(self._number, b"")
             self._write(numbers)
 

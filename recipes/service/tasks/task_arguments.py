@@ -217,7 +217,8 @@ class TaskArguments:
         # Reading restores a default of Field() that was omitted.
         if faults := [fault for fault in faults if fault in values or fault not in self._defaults]:
             self._reject_first_fault(values)
-            self._reject(faults[0].partition(".")[0], explain_faults(values, faults))  # only together with the others
+            # No argument fails by itself, so the fault appears only when the arguments are serialized together.
+            self._reject(faults[0].partition(".")[0], explain_faults(values, faults))
         for name, value in values.items():
             if type(value) not in JSON_SCALARS:
                 self._check_arrival(name, value, received[name])

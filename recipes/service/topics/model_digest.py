@@ -27,7 +27,9 @@ def model_digest(adapters: Iterable[TypeAdapter[Any]]) -> str:
 def _outline(part: object) -> str:
     """Describe part of a core schema. Items are sorted, because a ``Literal`` may be built from a set."""
     if isinstance(part, dict):
-        is_schema = isinstance(part.get("type"), str)  # In a mapping of fields, these keys are the fields' names.
+        # A dict is either a schema or a mapping from field names to schemas. A field may have a name such as
+        # "default", so the irrelevant keys are omitted only from a schema.
+        is_schema = isinstance(part.get("type"), str)
         omitted = _IRRELEVANT_KEYS if is_schema else frozenset()
         return _outline([f"{key}:{_outline(value)}" for key, value in part.items() if key not in omitted])
     if isinstance(part, list | tuple):

@@ -273,7 +273,8 @@ class ProgramSupervisor:
                 child = self._children.pop(number)
                 status = -signal.SIGTERM if reported is None else reported
                 self._job.ended(child.pid, 0 if child.stopped else status)
-                if cut_off and status == 0 and not child.quiet:  # otherwise nothing suggests that work is missing
+                # An exit status of 0 hides that the program's background processes were stopped, so print a warning.
+                if cut_off and status == 0 and not child.quiet:
                     self._invocation.eprint(
                         f"{child.name!r} exited before its background processes, so they were stopped: "
                         'end the script with "wait", or stop them in it'
