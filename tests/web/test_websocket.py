@@ -3,7 +3,7 @@
 import asyncio
 import json
 from base64 import b64encode
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from socket import SO_SNDBUF, SOL_SOCKET
 
 import pytest
@@ -15,9 +15,11 @@ from kvserver.config import Config, address_of
 from kvserver.proto.kv_pb2 import Event
 from kvserver.proto.rpc_pb2 import WatchResponse
 from kvserver.server import Server
+from tests.support.certificates import TestAuthority
 from tests.support.waiting import eventually
 from tests.web.support import Raw, handled_calls, needs_websockets, serving
 from tests.web.test_request_budget import SpentBudget
+from tests.web.test_tls import secure
 
 pytestmark = [pytest.mark.asyncio, needs_websockets]
 
@@ -35,11 +37,8 @@ LARGE_BYTES = 2 * limits.WIRE_STREAM_HIGH_WATER_BYTES
 @asynccontextmanager
 async def opened(port, path="lease/keepalive", subprotocols=None, **headers):
     request = HTTPRequest(f"ws://127.0.0.1:{port}/v3/{path}", headers=headers)
-    socket = await websocket_connect(request, subprotocols=subprotocols)
-    try:
+    with closing(await websocket_connect(request, subprotocols=subprotocols)) as socket:
         yield socket
-    finally:
-        socket.close()
 
 
 async def read(socket):
@@ -89,6 +88,15 @@ async def test_each_request_gets_one_message_and_closing_ends_the_call():
         await eventually(
             lambda: 'kvserver_client_connections{protocol="http"} 0' in served.web.metrics.render().decode()
         )
+
+
+async def test_websocket_works_over_tls(tmp_path):
+    authority = TestAuthority(tmp_path)
+    async with secure(authority) as served:
+        request = HTTPRequest(f"wss://127.0.0.1:{served.port}/v3/lease/keepalive", ssl_options=authority.context())
+        with closing(await websocket_connect(request)) as socket:
+            await socket.write_message('{"ID":1}'.rjust(60_000))
+            assert (await read(socket))["result"]["ID"] == "1"
 
 
 async def test_response_that_is_converted_in_slices_is_one_message():
