@@ -303,9 +303,9 @@ REST = Scenario(
     ],
 )
 
+# The counters of bytes are left out, because ours also count the pings on the harness's own gRPC connection.
 CALL_METRICS = re.compile(
-    r"^((?:grpc_server_(?:started|handled|msg_received|msg_sent)|etcd_server_client_requests|etcd_mvcc_range"
-    r"|etcd_network_client_grpc_received_bytes)_total\S*) (\S+)$",
+    r"^((?:grpc_server_\w+|etcd_server_client_requests|etcd_mvcc_range)_total\S*) (\S+)$",
     re.MULTILINE,
 )
 
