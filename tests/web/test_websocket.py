@@ -205,13 +205,16 @@ async def test_pings_of_a_client_that_does_not_read_get_a_bounded_number_of_pong
         assert 0 < (await raw.reader.readuntil(b'{"result"')).count(b"ping") <= 2
 
 
-async def test_incomplete_request_waits_for_the_request_budget():
+async def test_incomplete_request_waits_for_the_request_budget_while_small_ones_are_served():
     spent = SpentBudget()
     async with serving(requests=spent.budget) as served, opened(served.port) as socket:
         for part in ('{"ID":1,"padding":"', "x" * 60_000, "x" * 60_000, '"}'):
             await socket.write_message(part)
         await eventually(lambda: spent.budget.waiting)
-        assert not served.rpcs.streams
+        async with opened(served.port) as other:
+            await other.write_message('{"ID":2}')
+            await read(other)
+        assert len(served.rpcs.streams) == 1
         spent.budget.release(spent.holder)
         spent.timer.advance(0)
         assert (await read(socket))["result"]["ID"] == "1"
