@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import grpc
 
 from kvserver.proto import auth_pb2, rpc_pb2
+from recipes import sync
+from recipes._tools.inventory.service_grants import grants_for
+from recipes.service.recipe_use import RecipeUse
 
 PASSWORD = "a password of the bench"
 
@@ -33,3 +38,9 @@ def enable(channel: grpc.Channel, key: bytes) -> tuple[str, str]:
     ):
         channel.unary_unary(f"/etcdserverpb.Auth/{call}")(request.SerializeToString(), timeout=60)
     return _authenticate(channel, "root"), _authenticate(channel, "loader")
+
+
+def grant(root: sync.Client, role: str, uses: Iterable[RecipeUse]) -> None:
+    """Give a role the permissions that ``kvctl role grant-service`` grants for these uses."""
+    for permission, _ in grants_for(uses, namespace=b""):
+        root.auth.grant_permission(role, permission.access, permission.key, range_end=permission.range_end or None)

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import argparse
 import os
+import ssl
 import sys
-from contextlib import closing
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, redirect_stdout
 from functools import partial
 from itertools import product
+from pathlib import Path
 
 from recipes.errors import DeadlineExceededError, UnavailableError
 from tests.bench.fleet import servers
@@ -15,6 +19,8 @@ from tests.bench.fleet.dead_holder import seconds_until_free
 from tests.bench.fleet.handler_scenario import HandlerScenario
 from tests.bench.fleet.registered_scenario import RegisteredScenario
 from tests.bench.fleet.report import COMPARED_RELEASE, CURRENT, FAILURE_LABELS, Results, missed_targets, table
+from tests.bench.fleet.scenario import TTL_SECONDS
+from tests.cluster.secured import SecuredCluster
 from tests.released.checkout import LATEST, LATEST_VERSION, V0_5, V0_7, checkout, server
 from tests.support.clusters import OURS, ClusterProcesses
 
@@ -35,6 +41,22 @@ COMPARED_ROWS = ["start", "restart", "lock"]
 """The rows that earlier releases run too. In the others, their fleets may take minutes to recover."""
 
 
+@contextmanager
+def started_cluster(program: Sequence[str], members: int, *, is_secured: bool) -> Iterator[servers.Cluster]:
+    """Run an open cluster, or one with the production checklist's setup."""
+    if not is_secured:
+        with ClusterProcesses(program, members) as cluster:
+            yield cluster
+        return
+    with tempfile.TemporaryDirectory(prefix="fleet-") as directory:
+        secured = SecuredCluster(Path(directory), members)
+        for member in secured:
+            member.program = program
+        # The members print the ends of their logs when they close, and the standard output is for the table.
+        with redirect_stdout(sys.stderr), secured:
+            yield secured
+
+
 def measure(results: Results, rows: list[str], arguments: argparse.Namespace) -> None:
     """Add some rows to a column, with its release's server and library. Rows with as many members share a fleet."""
     release, size = results.release, results.size
@@ -44,8 +66,8 @@ def measure(results: Results, rows: list[str], arguments: argparse.Namespace) ->
     program = server(commit) if commit else OURS
     library = checkout(commit) if commit else None
     if has_handlers and "lock" in rows:
-        with ClusterProcesses(program, 1) as cluster:
-            results.lock_seconds = seconds_until_free(cluster.endpoints, library)
+        with ClusterProcesses(program, 1) as idle:
+            results.lock_seconds = seconds_until_free(idle.endpoints, library)
         print(f"{release}: a dead holder's lock is free after {results.lock_seconds:.2f} s", file=sys.stderr)
     for members, failures in FAILURES_BY_MEMBERS.items():
         chosen = [row for row in failures if row in rows]
@@ -53,7 +75,10 @@ def measure(results: Results, rows: list[str], arguments: argparse.Namespace) ->
         has_start = members == 1 and "start" in rows
         if not (chosen or has_costs or has_start):
             continue
-        with ClusterProcesses(program, members) as cluster, closing(new_scenario(cluster, size, library)) as scenario:
+        with (
+            started_cluster(program, members, is_secured=arguments.secured) as cluster,
+            closing(new_scenario(cluster, size, library, arguments.ttl)) as scenario,
+        ):
             print(f"{release}, {size} instances ({results.kind}), {members} members: start", file=sys.stderr)
             start = scenario.start()
             print(f"  {start}", file=sys.stderr)
@@ -82,6 +107,8 @@ def main() -> int:
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, help="what to measure")
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="what the instances do")
     parser.add_argument("--services", type=int, default=10, help="how many services a registered fleet consists of")
+    parser.add_argument("--secured", action="store_true", help="use --join, client certificates and a role")
+    parser.add_argument("--ttl", type=int, default=TTL_SECONDS, help="the TTL of the instances' leases, in seconds")
     parser.add_argument("--turns", type=int, default=3, help="how often the releases take turns, with new fleets")
     parser.add_argument("--runs", type=int, default=1, help="how often each failure is caused in a turn")
     parser.add_argument(
@@ -102,7 +129,8 @@ def main() -> int:
             if results.release != CURRENT:
                 rows = [row for row in rows if row in arguments.earlier_rows]
             measure(results, rows, arguments)
-    print(table(columns))
+    setup = f"Client certificates and a role, with {ssl.OPENSSL_VERSION}" if arguments.secured else "No TLS or users"
+    print(f"{setup}; a ttl of {arguments.ttl} s.", table(columns), sep="\n\n")
     missed = missed_targets(columns)
     for line in missed:
         print(line, file=sys.stderr)

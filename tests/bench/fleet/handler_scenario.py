@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import patch
 
 from recipes import sync
 from recipes.jobs.queue.keys import IDLE_CONSUMERS, queue_base
 from recipes.primitives.keys import PARTITION_CLAIMS, partitioner_base
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS
-from tests.bench.fleet.instances import BROADCASTS, JOIN_ROUND_TRIPS, LEAP_DAY, SERVICE, TASKS, TOPICS
-from tests.bench.fleet.scenario import POLL_SECONDS, PROCESSES, Scenario, wait_for_each
-from tests.bench.fleet.servers import Counters
+from recipes.service.internals import recipe_uses
+from recipes.service.recipe_use import RecipeUse
+from tests.bench.fleet.instances import BROADCASTS, JOIN_ROUND_TRIPS, LEAP_DAY, SERVICE, TASKS, TOPICS, declare
+from tests.bench.fleet.scenario import POLL_SECONDS, PROCESSES, TTL_SECONDS, Scenario, wait_for_each
+from tests.bench.fleet.servers import Cluster, Counters, admin_variables
 from tests.bench.memory import resident_bytes
-from tests.support.clusters import ClusterProcesses
 
 REPLACEMENTS = 3
 
@@ -51,8 +55,8 @@ class HandlerScenario(Scenario):
     absent_max = EVICTED_MAX
     pacing_requests = JOIN_ROUND_TRIPS
 
-    def __init__(self, cluster: ClusterProcesses, size: int, library: Path | None) -> None:
-        super().__init__(cluster, size, library)
+    def __init__(self, cluster: Cluster, size: int, library: Path | None, ttl: int = TTL_SECONDS) -> None:
+        super().__init__(cluster, size, library, ttl)
         self._node = cluster["m1"]
         self._costs = Costs()
         self._renewal_bytes = 0.0
@@ -65,12 +69,17 @@ class HandlerScenario(Scenario):
         self._kill_a_tenth()
         return self._costs
 
+    def _uses(self) -> list[RecipeUse]:
+        instance = declare(self._cluster.endpoints, self._ttl, asyncio.Event())
+        return [*recipe_uses(instance), RecipeUse("read", "probe")]
+
     def _declare(self) -> None:
         """Store as many schedules as there are instances, spread over the tasks, and declare the instances."""
         service = sync.Service(SERVICE, endpoints=self._cluster.endpoints, workers=False)
         tasks = [service.task(name=name)(lambda probe: None) for name in TASKS]
-        for number in range(self._size):
-            tasks[number % len(tasks)].schedule(f"user-{number}", LEAP_DAY, args=("schedule",))
+        with patch.dict(os.environ, admin_variables(self._cluster)):
+            for number in range(self._size):
+                tasks[number % len(tasks)].schedule(f"user-{number}", LEAP_DAY, args=("schedule",))
         self._fleet.command({number: f"declare {size}" for number, size in enumerate(self._fleet.sizes)})
 
     def _wait_until_working(self, probe: str) -> float:

@@ -58,9 +58,9 @@ def declare_extras(service: Service) -> None:
         report(f"broadcast {probe}")
 
 
-def declare(endpoints: str, released: asyncio.Event) -> Service:
+def declare(endpoints: str, ttl: int, released: asyncio.Event) -> Service:
     """Return an instance. Each declaration gets a function of its own."""
-    service = Service(SERVICE, endpoints=endpoints, concurrency=CONCURRENCY, pools=POOLS)
+    service = Service(SERVICE, endpoints=endpoints, ttl=ttl, concurrency=CONCURRENCY, pools=POOLS)
     for name, pool in zip(TASKS, cycle(POOLS)):
         service.task(name=name, pool=pool)(task_handler(released))
     declare_extras(service)
@@ -94,19 +94,19 @@ async def start(service: Service) -> None:
         await service.client.get("probe", timeout=600)
 
 
-async def main(endpoints: str) -> None:
+async def main(endpoints: str, ttl: int) -> None:
     released = asyncio.Event()
     declared: list[Service] = []
     while words := (await asyncio.to_thread(sys.stdin.readline)).split():
         match words:
             case ["declare", count]:
-                declared = [declare(endpoints, released) for _ in range(int(count))]
+                declared = [declare(endpoints, ttl, released) for _ in range(int(count))]
             case ["start"]:
                 for service in declared:
                     await start(service)
             case ["replace"]:
                 await declared.pop(0).stop()
-                declared.append(declare(endpoints, released))
+                declared.append(declare(endpoints, ttl, released))
                 await declared[-1].start()
             case ["release"]:
                 released.set()
@@ -119,4 +119,4 @@ if __name__ == "__main__":
     # The thread that renews leases waits this long for the GIL at each system call, and serves hundreds here.
     sys.setswitchinterval(0.0005)
     logging.basicConfig(level=logging.ERROR)  # every instance warns of the outage that the benchmark causes
-    asyncio.run(main(sys.argv[1]))
+    asyncio.run(main(sys.argv[1], int(sys.argv[2])))

@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 WAIT_SECONDS_MAX = 600.0
@@ -24,8 +24,8 @@ class Fleet:
     """The processes. The first one runs a tenth of the instances, and starts first, so that it gets every role.
 
     Args:
-        program: The script of each process.
-        endpoints: The members.
+        program: The script of each process, and its arguments.
+        variables: Further environment variables, such as those of a client certificate.
         size: The number of instances.
         processes: The number of processes.
         library: The directory of an earlier release to run; defaults to this one.
@@ -34,7 +34,9 @@ class Fleet:
         last_sender: The number of the process whose event was consumed last.
     """
 
-    def __init__(self, program: Path, endpoints: str, size: int, processes: int, library: Path | None) -> None:
+    def __init__(
+        self, program: Sequence[str], variables: Mapping[str, str], size: int, processes: int, library: Path | None
+    ) -> None:
         doomed = max(1, size // 10)
         others = processes - 1
         self.sizes = [doomed, *(len(range(number, size - doomed, others)) for number in range(others))]
@@ -44,7 +46,7 @@ class Fleet:
         self._readers: list[threading.Thread] = []
         self.processes: list[subprocess.Popen[str]] = []
         for number in range(processes):
-            command = [sys.executable, "-P", str(program), endpoints]
+            command = [sys.executable, "-P", *program]
             # In a session of its own, as on a machine of its own. It exits when its input closes.
             process = subprocess.Popen(
                 command,
@@ -52,7 +54,7 @@ class Fleet:
                 stdout=subprocess.PIPE,
                 text=True,
                 bufsize=1,
-                env=environment_for(library),
+                env={**environment_for(library), **variables},
                 start_new_session=True,
             )
             self.processes.append(process)

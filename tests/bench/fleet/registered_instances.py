@@ -27,10 +27,9 @@ class Settings:
 class Instance:
     """Registers with the default health check, and follows its own service, one other service and the settings."""
 
-    def __init__(self, name: str, endpoints: str, listener: asyncio.Server) -> None:
-        self._listener = listener
-        self.service = Service(name, endpoints=endpoints)
-        self.service.register(address="127.0.0.1", port=listener.sockets[0].getsockname()[1], drain=0)
+    def __init__(self, name: str, endpoints: str, ttl: int, port: int) -> None:
+        self.service = Service(name, endpoints=endpoints, ttl=ttl)
+        self.service.register(address="127.0.0.1", port=port, drain=0)
         self.service.discover(name)
         self._dependency = self.service.discover(DEPENDENCY)
         self._settings = self.service.config(SETTINGS_KEY, Settings, default=Settings())
@@ -41,14 +40,16 @@ class Instance:
         await self._dependency.wait_for(lambda view: [instance.version for instance in view.instances] == [probe])
 
 
-async def main(endpoints: str) -> None:
+async def main(endpoints: str, ttl: int) -> None:
     instances: list[Instance] = []
+    listeners: list[asyncio.Server] = []
     while words := (await asyncio.to_thread(sys.stdin.readline)).split():
         match words:
             case ["declare", count, services]:
                 for number in range(int(count)):
-                    listener = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
-                    instances.append(Instance(f"{SERVICE_PREFIX}{number % int(services)}", endpoints, listener))
+                    listeners.append(await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0))
+                    port = listeners[-1].sockets[0].getsockname()[1]
+                    instances.append(Instance(f"{SERVICE_PREFIX}{number % int(services)}", endpoints, ttl, port))
             case ["start"]:
                 for instance in instances:
                     await instance.service.start()
@@ -63,4 +64,4 @@ if __name__ == "__main__":
     gc.set_threshold(10_000, 10, 1_000_000)
     sys.setswitchinterval(0.0005)
     logging.basicConfig(level=logging.ERROR)
-    asyncio.run(main(sys.argv[1]))
+    asyncio.run(main(sys.argv[1], int(sys.argv[2])))

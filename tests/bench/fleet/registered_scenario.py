@@ -5,9 +5,11 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from tests.bench.fleet.registered_instances import DEPENDENCY, SERVICE_PREFIX, SETTINGS_KEY
+from recipes.service.internals import recipe_uses
+from recipes.service.recipe_use import RecipeUse
+from tests.bench.fleet.registered_instances import DEPENDENCY, SERVICE_PREFIX, SETTINGS_KEY, Instance
 from tests.bench.fleet.scenario import POLL_SECONDS, PROCESSES, Scenario, wait_for_each
-from tests.support.clusters import ClusterProcesses
+from tests.bench.fleet.servers import Cluster
 
 
 class RegisteredScenario(Scenario):
@@ -15,9 +17,14 @@ class RegisteredScenario(Scenario):
 
     program = Path(__file__).with_name("registered_instances.py")
 
-    def __init__(self, cluster: ClusterProcesses, size: int, library: Path | None, services: int) -> None:
-        super().__init__(cluster, size, library)
+    def __init__(self, cluster: Cluster, size: int, library: Path | None, ttl: int, services: int) -> None:
         self._services = services
+        super().__init__(cluster, size, library, ttl)
+
+    def _uses(self) -> list[RecipeUse]:
+        names = [f"{SERVICE_PREFIX}{number}" for number in range(self._services)]
+        instances = [Instance(name, self._cluster.endpoints, self._ttl, port=1) for name in names]
+        return [use for instance in instances for use in recipe_uses(instance.service)]
 
     def _declare(self) -> None:
         sizes = enumerate(self._fleet.sizes)

@@ -12,10 +12,12 @@ from pathlib import Path
 
 from recipes import RangeResult, sync
 from recipes._core.mirror.prefix_mirror import RECHECK_SECONDS_MAX
+from recipes.service.recipe_use import RecipeUse
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX, Fleet
-from tests.bench.fleet.servers import Counters, Failure, cluster_cpu_seconds, running
+from tests.bench.fleet.servers import Cluster, Counters, Failure, admin_variables, cluster_cpu_seconds, running
 from tests.bench.load import cpu_seconds
-from tests.support.clusters import ClusterProcesses
+from tests.bench.users import grant
+from tests.cluster.secured import SecuredCluster
 
 PROCESSES = 4
 
@@ -25,7 +27,9 @@ QUIET_SECONDS = 3.0
 POLL_SECONDS = 0.25
 
 TTL_SECONDS = 10
-"""The TTL of an instance's lease: the default."""
+"""The default TTL of an instance's lease."""
+
+USER = "fleet"
 
 RESUMED_SHARE = 0.99
 """The share of the new fleet's watches that counts as all. Their number depends a little on the wait lists' order.
@@ -84,6 +88,8 @@ def wait_for_each(names: list[str], is_ready: Callable[[str], bool], problem: st
 class Scenario(ABC):
     """A fleet of ``size`` instances of the release in ``library``, or of this one, on a running cluster.
 
+    On a secured cluster, the instances log in with a client certificate. Their role has what ``grant-service`` grants.
+
     Attributes:
         program: The script that runs the instances.
         absent_max: How many instances may lack their keys after a recovery.
@@ -94,11 +100,16 @@ class Scenario(ABC):
     absent_max = 0
     pacing_requests = 0
 
-    def __init__(self, cluster: ClusterProcesses, size: int, library: Path | None) -> None:
+    def __init__(self, cluster: Cluster, size: int, library: Path | None, ttl: int = TTL_SECONDS) -> None:
         self._cluster = cluster
         self._size = size
-        self._client = sync.Client(cluster.endpoints, timeout=WAIT_SECONDS_MAX)
-        self._fleet = Fleet(self.program, cluster.endpoints, size, PROCESSES, library)
+        self._ttl = ttl
+        self._client = sync.Client.from_env(admin_variables(cluster), timeout=WAIT_SECONDS_MAX)
+        login = {}
+        if isinstance(cluster, SecuredCluster):
+            login = cluster.add_user(USER)
+            grant(self._client, USER, self._uses())
+        self._fleet = Fleet([str(self.program), cluster.endpoints, str(ttl)], login, size, PROCESSES, library)
         self._polls = 0
         self._watchers_at_start = 0.0
         self._probes = (f"probe{number}" for number in count())
@@ -118,7 +129,7 @@ class Scenario(ABC):
             if run < runs:
                 self._wait_until_idle()
             else:
-                time.sleep(TTL_SECONDS)  # a lease that was given up may not have expired yet
+                time.sleep(self._ttl)  # a lease that was given up may not have expired yet
             remaining = set(self._client.leases())
             recovery.lost = len(leases - remaining)
             leases = remaining
@@ -198,6 +209,10 @@ class Scenario(ABC):
         """Read a key or count a prefix, with a request that is not charged to the instances."""
         self._polls += 1
         return self._client.range(key, prefix=prefix, limit=1)
+
+    @abstractmethod
+    def _uses(self) -> list[RecipeUse]:
+        """Return what the instances need permissions for."""
 
     @abstractmethod
     def _declare(self) -> None:

@@ -13,10 +13,13 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX
 from tests.bench.load import cpu_seconds
+from tests.cluster.secured import SecuredCluster
 from tests.support.clusters import ClusterProcesses
 from tests.support.processes import ServerProcess
 
-Failure = Callable[[ClusterProcesses], AbstractContextManager[None]]
+Cluster = ClusterProcesses | SecuredCluster
+
+Failure = Callable[[Cluster], AbstractContextManager[None]]
 """Causes a failure on entry. The fleet recovers inside the block, and all members run again after it."""
 
 THROTTLED_SHARE = 1 / 3
@@ -34,7 +37,8 @@ class Counters:
     """One reading of a server's metrics."""
 
     def __init__(self, node: ServerProcess) -> None:
-        with urllib.request.urlopen(f"{node.client_url}/metrics", timeout=WAIT_SECONDS_MAX) as response:
+        url = f"{node.client_url}/metrics"
+        with urllib.request.urlopen(url, timeout=WAIT_SECONDS_MAX, context=node.context) as response:
             self._lines = response.read().decode().splitlines()
         self.at = time.monotonic()
         self.cpu = cpu_seconds(node.pid)
@@ -53,12 +57,18 @@ class Counters:
         return sum(float(line.split()[-1]) for line in self._lines if line.startswith(name) and label in line)
 
 
-def running(cluster: ClusterProcesses) -> list[ServerProcess]:
+def running(cluster: Cluster) -> list[ServerProcess]:
     """Return the members that are running."""
-    return [member for member in cluster.members.values() if member.is_running]
+    members = cluster if isinstance(cluster, SecuredCluster) else cluster.members.values()
+    return [member for member in members if member.is_running]
 
 
-def cluster_cpu_seconds(cluster: ClusterProcesses) -> float:
+def admin_variables(cluster: Cluster) -> dict[str, str]:
+    """Return the environment variables of a client that may do everything."""
+    return cluster.root_env if isinstance(cluster, SecuredCluster) else {"ETCDCTL_ENDPOINTS": cluster.endpoints}
+
+
+def cluster_cpu_seconds(cluster: Cluster) -> float:
     """Return the CPU time of the running members plus that of all child processes that have ended."""
     ended = resource.getrusage(resource.RUSAGE_CHILDREN)
     return ended.ru_utime + ended.ru_stime + sum(cpu_seconds(member.pid) for member in running(cluster))
@@ -103,7 +113,7 @@ def throttled(
 
 
 @contextmanager
-def restart(cluster: ClusterProcesses) -> Iterator[None]:
+def restart(cluster: Cluster) -> Iterator[None]:
     """Kill the only member, and start it again."""
     (server,) = running(cluster)
     server.kill()
@@ -113,7 +123,7 @@ def restart(cluster: ClusterProcesses) -> Iterator[None]:
 
 
 @contextmanager
-def throttled_restart(cluster: ClusterProcesses) -> Iterator[None]:
+def throttled_restart(cluster: Cluster) -> Iterator[None]:
     """Kill the only member, and start it again on a third of a core."""
     (server,) = running(cluster)
     server.kill()
@@ -124,7 +134,7 @@ def throttled_restart(cluster: ClusterProcesses) -> Iterator[None]:
 
 
 @contextmanager
-def killed_leader(cluster: ClusterProcesses) -> Iterator[None]:
+def killed_leader(cluster: Cluster) -> Iterator[None]:
     """Kill the leader. It stays down until the fleet has recovered."""
     leader = next(member for member in running(cluster) if Counters(member).is_leader)
     leader.kill()
@@ -133,7 +143,7 @@ def killed_leader(cluster: ClusterProcesses) -> Iterator[None]:
 
 
 @contextmanager
-def rolling_restart(cluster: ClusterProcesses) -> Iterator[None]:
+def rolling_restart(cluster: Cluster) -> Iterator[None]:
     """Stop and start each member, as soon as the previous one is healthy."""
     for member in running(cluster):
         member.stop()
