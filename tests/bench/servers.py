@@ -6,12 +6,14 @@ import re
 import shutil
 import time
 import urllib.request
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import grpc
 
 from kvserver.proto import rpc_pb2
+from recipes import Tls
+from recipes.service.recipe_use import RecipeUse
 from tests.bench import users
 from tests.bench.memory import resident_bytes
 from tests.support.certificates import TestAuthority
@@ -173,12 +175,20 @@ class BenchCluster(BenchServer):
     def __init__(self, kind: str, directory: Path, size: int) -> None:
         args = [f"--quota-backend-bytes={QUOTA_BYTES}"]
         self._cluster = ClusterProcesses(PROGRAMS[kind], size, args=args, directory=directory)
-        self._cluster.__enter__()
         try:
+            self._launch()
             super().__init__(kind, directory)
         except BaseException:
             self._cluster.__exit__(None, None, None)
             raise
+
+    def _launch(self) -> None:
+        """Start the members, and wait until they serve."""
+        self._cluster.start()
+
+    def admit(self, uses: Iterable[RecipeUse]) -> Tls | None:
+        """Let clients use some recipes, and return the TLS settings that they need. An open cluster needs neither."""
+        return None
 
     def _make_process(self) -> ServerProcess:
         return next(iter(self._cluster.members.values()))

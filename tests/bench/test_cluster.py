@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import closing
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import pytest
 from tests.bench import pages
 from tests.bench.cases import CLUSTER
 from tests.bench.cluster.loads import LOADS, measure
+from tests.bench.cluster.secured import SecuredBenchCluster
 from tests.bench.cluster.tables import ROUTES
 from tests.bench.servers import BenchCluster
 from tests.bench.test_pages import EVERYTHING, FACTS, run_of
@@ -19,19 +19,23 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.processes
-def test_every_load_completes_its_operations(tmp_path: Path) -> None:
-    with closing(BenchCluster("kvserver", tmp_path, 1)) as server:
+@pytest.mark.parametrize("new_cluster", [BenchCluster, SecuredBenchCluster])
+def test_every_load_completes_its_operations(tmp_path: Path, new_cluster: type[BenchCluster]) -> None:
+    with closing(new_cluster("kvserver", tmp_path / "cluster", 1)) as server:
         for load in LOADS.values():
-            assert asyncio.run(measure(load, server.url, server.url, seconds=0)) > 0
+            assert measure(load, server, server.url, server.url, seconds=0) > 0
 
 
 def test_results_show_each_route_and_the_manual_quotes_the_follower_with_its_version() -> None:
     places = pages.updated({}, pages.Runs([run_of(EVERYTHING), run_of(CLUSTER, 3)]))
+    secured = {"kvserver-secured": [0.005], "etcd-secured": [0.002]}
     by_route = {
-        route.name: {"kvserver": [0.0001, seconds, 9], "etcd": [0.002]}
+        route.name: {"kvserver": [0.0001, seconds, 9], "etcd": [0.002]} | secured
         for route, seconds in zip(ROUTES, (0.001, 0.002, 0.004), strict=True)
     }
     run = {"environment": FACTS | {"kvserver": "2.0"}, "rounds": 3, "cluster": {"lock and release": by_route}}
+    busy = {"kvserver-secured": [0.7], "etcd-secured": [0.9]}
+    run["cores"] = {"lock and release": dict.fromkeys(by_route, busy)}
     places = pages.updated(places, pages.Runs([run]))
     assert places["three-members"].splitlines()[2:] == [
         "| puts from 100 connections | 3/s | etcd | 2/s | 1.50 | 1.0 |",
@@ -40,4 +44,8 @@ def test_results_show_each_route_and_the_manual_quotes_the_follower_with_its_ver
     ]
     row = "| lock and release | **2.00** (1.00, 2.00) | **1.00** (2.00, 2.00) | **0.50** (4.00, 2.00) |"
     assert row in places["cluster"]
+    assert places["cluster-secured"].splitlines()[2:] == [
+        "| lock and release, through the leader | **1.00** (2.00, 2.00) | **0.40** (5.00, 2.00) | -60 % | 0.70, 0.90 |",
+        "| lock and release, through a follower | **0.50** (4.00, 2.00) | **0.40** (5.00, 2.00) | -20 % | 0.70, 0.90 |",
+    ]
     assert "kvserver 2.0" in places["cluster-machine"]

@@ -1,16 +1,18 @@
 """``python -m tests.bench.cluster``, ``make bench NAME=cluster``: the five recipes on kvserver and on etcd.
 
 Each round starts new servers. Both stand ready and take turns in each load, and the rounds alternate which begins.
+Clusters of three also run with TLS and a role, in turn with the open ones.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import json
 import signal
+import ssl
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from itertools import product
@@ -18,30 +20,42 @@ from pathlib import Path
 
 from tests.bench import pages, report
 from tests.bench.cluster.loads import LOADS, measure
-from tests.bench.cluster.tables import ROUTES, Figures, tables
-from tests.bench.load import LoadError
+from tests.bench.cluster.secured import SecuredBenchCluster
+from tests.bench.cluster.tables import ROUTES, SECURED_MEMBERS, Figures, server_name, tables
+from tests.bench.load import LoadError, cpu_seconds
 from tests.bench.peers.options import parse_options
 from tests.bench.servers import KINDS, BenchCluster, use_etcd
 from tests.support.etcd import newest
 
 
-def _add_round(figures: Figures, kinds: Sequence[str], members: int, home: Path, seconds: float) -> None:
+def _add_round(
+    figures: Figures, cores: Figures, kinds: Sequence[str], members: int, home: Path, seconds: float
+) -> None:
     """Measure each load of ``figures`` once on each route into clusters of this size.
+
+    ``cores`` receives how many cores the members kept busy meanwhile.
 
     Raises:
         LoadError: a cluster held an election, so a figure may belong to another route.
     """
     routes = [route for route in ROUTES if route.members == members]
     with ExitStack() as stack:
-        clusters = [stack.enter_context(closing(BenchCluster(kind, home / kind, members))) for kind in kinds]
-        terms = {cluster.kind: cluster.status().raftTerm for cluster in clusters}
-        for route, load, cluster in product(routes, figures, clusters):
+        clusters: dict[str, BenchCluster] = {}
+        for is_secured, kind in product([False, True] if members == SECURED_MEMBERS else [False], kinds):
+            name = server_name(kind, is_secured=is_secured)
+            new_cluster = SecuredBenchCluster if is_secured else BenchCluster
+            clusters[name] = stack.enter_context(closing(new_cluster(kind, home / name, members)))
+        terms = {name: cluster.status().raftTerm for name, cluster in clusters.items()}
+        for route, load, (name, cluster) in product(routes, figures, clusters.items()):
             urls = cluster.urls
-            duration = asyncio.run(measure(LOADS[load], urls[route.caller], urls[route.reader], seconds))
-            if cluster.status().raftTerm != terms[cluster.kind]:
-                raise LoadError(f"{cluster.kind} held an election during the run; repeat it on an idle machine")
-            figures[load].setdefault(route.name, {}).setdefault(cluster.kind, []).append(duration)
-            print(f"{load:30} {route.name:26} {cluster.kind:9} {1000 * duration:6.2f} ms", file=sys.stderr)
+            began, cpu_before = time.monotonic(), sum(map(cpu_seconds, cluster.pids))
+            duration = measure(LOADS[load], cluster, urls[route.caller], urls[route.reader], seconds)
+            busy = (sum(map(cpu_seconds, cluster.pids)) - cpu_before) / (time.monotonic() - began)
+            if cluster.status().raftTerm != terms[name]:
+                raise LoadError(f"{name} held an election during the run; repeat it on an idle machine")
+            for found, figure in ((figures, duration), (cores, busy)):
+                found.setdefault(load, {}).setdefault(route.name, {}).setdefault(name, []).append(figure)
+            print(f"{load:30} {route.name:26} {name:17} {1000 * duration:6.2f} ms {busy:5.2f} cores", file=sys.stderr)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -54,16 +68,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error("--only matches none of the rows:\n" + "\n".join(LOADS))
     use_etcd(newest().etcd)
     kinds = list(KINDS)
+    cores: Figures = {}
     with tempfile.TemporaryDirectory(prefix="bench-", dir=options.dir) as home:
-        run = {"environment": report.environment(Path(home)), "rounds": 0, "cluster": figures}
+        facts = report.environment(Path(home))
+        facts["others"] = f"OpenSSL {ssl.OPENSSL_VERSION.split()[1]}, etcd {facts['etcd']}"
+        run = {"environment": facts, "rounds": 0, "cluster": figures, "cores": cores}
         for number in range(options.rounds):
             for members in sorted({route.members for route in ROUTES}):
-                _add_round(figures, kinds, members, Path(home), options.seconds)
+                _add_round(figures, cores, kinds, members, Path(home), options.seconds)
             kinds.reverse()
             run["rounds"] = number + 1
             options.json.write_text(json.dumps(run, indent=1))  # an interrupted run keeps its whole rounds
     found = tables(run)
-    print(found["cluster-machine"], found["cluster"], sep="\n\n")
+    print(found["cluster-machine"], found["cluster"], found["cluster-secured"], sep="\n\n")
     return pages.main([str(options.json)]) if options.write else 0
 
 

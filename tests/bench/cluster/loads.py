@@ -12,8 +12,10 @@ from uuid import uuid4
 
 from pydantic import BaseModel
 
-from recipes import Client, Discovery, Election, HotConfig, Lock, Registry, Topic
+from recipes import Client, Discovery, Election, HotConfig, Lock, Registry, Tls, Topic
+from recipes.service.recipe_use import RecipeUse
 from tests.bench.coordination.meter import STALL_SECONDS, WARM_UP_SHARE
+from tests.bench.servers import BenchCluster
 
 ADDRESS = "127.0.0.1:8000"
 """The address is only stored. Nothing connects to it."""
@@ -98,6 +100,15 @@ LOADS: dict[str, Load] = {
     "a new instance to its reader": discover,
 }
 
+RECIPES: dict[Load, str] = {
+    lock: "lock",
+    elect: "election",
+    publish: "publish",
+    reload: "config-editor",
+    discover: "service",
+}
+"""The recipe whose permissions each load needs."""
+
 
 async def _collect(durations: Durations, seconds: float) -> list[float]:
     """Return the durations of the operations that begin within this time, and of at least one."""
@@ -108,13 +119,19 @@ async def _collect(durations: Durations, seconds: float) -> list[float]:
     return found
 
 
-async def measure(load: Load, caller_url: str, reader_url: str, seconds: float) -> float:
+def measure(load: Load, cluster: BenchCluster, caller_url: str, reader_url: str, seconds: float) -> float:
     """Return the median duration of a load's operations after a warm-up."""
+    name = uuid4().hex[:8]
+    tls = cluster.admit([RecipeUse(RECIPES[load], name)])
+    return asyncio.run(_measure(load, name, caller_url, reader_url, tls, seconds))
+
+
+async def _measure(load: Load, name: str, caller_url: str, reader_url: str, tls: Tls | None, seconds: float) -> float:
     async with (
         asyncio.timeout(seconds + STALL_SECONDS),
-        Client(caller_url) as caller,
-        Client(reader_url) as reader,
-        aclosing(load(caller, reader, uuid4().hex[:8])) as durations,
+        Client(caller_url, tls=tls) as caller,
+        Client(reader_url, tls=tls) as reader,
+        aclosing(load(caller, reader, name)) as durations,
     ):
         await _collect(durations, WARM_UP_SHARE * seconds)
         return median(await _collect(durations, seconds))
