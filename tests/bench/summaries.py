@@ -15,8 +15,6 @@ MACHINES = {
     "calls": "machine",
     "cluster": "cluster-machine",
     "coordination": "coordination-machine",
-    "delayed": "coordination-machine",
-    "locks": "coordination-machine",
     "peers": "peer-machine",
 }
 """The description of the run that each quoted table is from."""
@@ -42,8 +40,6 @@ class Figures(NamedTuple):
     ours: str
     theirs: str
     ratio: str
-    our_wait: str = ""
-    their_wait: str = ""
 
 
 PUTS = Quote("puts from 100 connections", "calls", "put to every member, 100 connections")
@@ -83,19 +79,6 @@ ONE_MEMBER = (
     Quote("`enqueue` from one thread", "peers", "`enqueue`, one thread", "Dramatiq"),
 )
 
-_FREE = Quote("a free lock", "locks", "locks: one thread")
-_CONTENDED = Quote("a contended lock", "locks", "locks: four threads, one lock, held 2 ms")
-LOCKS = (
-    *(_FREE._replace(peer=peer) for peer in (ZOOKEEPER, "redis-py")),
-    *(_CONTENDED._replace(peer=peer) for peer in (ZOOKEEPER, "redis-py", "redis-py, tuned")),
-)
-
-RELOADS_AND_PUBLISHES = tuple(quote for quote in ONE_MEMBER if quote.row.startswith(("hot reload", PUBLISH.row)))
-
-
-def _with_delay(quotes: Sequence[Quote], full_table: str) -> list[Quote]:
-    return [quote._replace(table=full_table, row=f"{quote.row}, with delay") for quote in quotes]
-
 
 def _with_unit(figure: str) -> str:
     return figure if figure.endswith(" ms") else f"{figure}/s"
@@ -113,9 +96,8 @@ def _figures(quote: Quote, places: Places) -> Figures | None:
             ratio, ours, theirs = re.findall(r"[\d.]+", line[-1])  # the route through a follower
             return Figures("3", f"{ours} ms", f"{theirs} ms", ratio)
         _, peer, ours, theirs, ratio = line[:5]
-        waits = line[5:7] if quote.table == "locks" else []
         if re.sub(r", (push|pull).*", "", peer) == quote.peer:  # either kind of consumer may have been the faster
-            return Figures("1", _with_unit(ours), _with_unit(theirs), ratio, *waits)
+            return Figures("1", _with_unit(ours), _with_unit(theirs), ratio)
     return None
 
 
@@ -137,8 +119,6 @@ def _measured(quotes: Sequence[Quote], places: Places) -> Iterator[dict[str, str
                 "kvserver": figures.ours,
                 "compared with": quote.peer,
                 "its result": figures.theirs,
-                "longest wait": figures.our_wait,
-                "its longest wait": figures.their_wait,
                 "ratio": figures.ratio,
                 "version": _version(quote, places),
             }
@@ -158,17 +138,8 @@ def _headlines(places: Places) -> Places:
 def summaries(places: Places) -> Places:
     """Return the summaries by the name of their marker. A row that has not been measured is left out."""
 
-    def summary(quotes: Sequence[Quote], *columns: str) -> str:
-        head = ("workload", *columns, "ratio", "version")
+    def summary(quotes: Sequence[Quote]) -> str:
+        head = ("workload", "kvserver", "compared with", "its result", "ratio", "version")
         return table(head, [[line[column] for column in head] for line in _measured(quotes, places)])
 
-    columns = "kvserver", "compared with", "its result"
-    lock_columns = "kvserver", "longest wait", "compared with", "its result", "its longest wait"
-    return {
-        **_headlines(places),
-        "three-members": summary(THREE_MEMBERS, *columns),
-        "one-member": summary(ONE_MEMBER, *columns),
-        "one-member-with-delay": summary(_with_delay(RELOADS_AND_PUBLISHES, "delayed"), *columns),
-        "locks-on-loopback": summary(LOCKS, *lock_columns),
-        "locks-with-delay": summary(_with_delay(LOCKS, "locks"), *lock_columns),
-    }
+    return {**_headlines(places), "three-members": summary(THREE_MEMBERS), "one-member": summary(ONE_MEMBER)}

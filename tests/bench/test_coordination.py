@@ -55,7 +55,7 @@ def test_tables_show_each_peers_best_median_and_keep_the_other_headlines(
     assert write(peers=tasks) == write(coordination=recipes) == written
 
 
-def test_the_manual_quotes_delayed_rows_with_the_longest_wait_of_any_round_and_the_measured_round_trip() -> None:
+def test_delayed_rows_show_the_longest_wait_of_any_round_and_the_measured_round_trip() -> None:
     def row(peer: str, *waits: float) -> dict[str, object]:
         theirs = [[200, 1, 1, 0.1, wait] for wait in waits]
         results = {"kvserver": {"": [[100, 1, 1, 0.1, waits[0]]]}, peer: {"": theirs}}
@@ -67,12 +67,13 @@ def test_the_manual_quotes_delayed_rows_with_the_longest_wait_of_any_round_and_t
     }
     run = {"environment": FACTS, "rounds": 3, "coordination": rows, "probes": [{"through the relay": 0.0023}]}
     found = {name: text.splitlines()[2:] for name, text in pages.updated({}, pages.Runs([run])).items()}
-    assert found["locks-with-delay"] == ["| a free lock | 100/s | 10 ms | redis-py | 200/s | 2,000 ms | 0.50 | 1.0 |"]
-    assert found["one-member-with-delay"] == [
-        "| messages from one publisher | 100/s | Redis Streams | 200/s | 0.50 | 1.0 |"
+    cores = "1.00 + 1.00 + 0.10 | 1.00 + 1.00 + 0.10 |"
+    assert found["locks"] == [
+        f"| locks: one thread, with delay | redis-py | 100 | 200 | 0.50 | 10 ms | 2,000 ms | {cores}"
     ]
+    assert found["delayed"] == [f"| pub/sub: one publisher, with delay | Redis Streams | 100 | 200 | 0.50 | {cores}"]
     assert found["relay"] == ["| through the relay | 2.30 ms |"]
-    assert found["locks-on-loopback"] == found["one-member"] == []
+    assert found["one-member"] == []
 
 
 @pytest.fixture
