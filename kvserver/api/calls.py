@@ -192,7 +192,7 @@ def _restricted_call(
     if node.is_learner and not is_for_learners(request):
         raise learner_error(head.metadata)
     check(request)
-    admitted = node.users.admitted(head, request, done) if node.users.enabled else None
+    admitted = node.users.admitted(head, certificate_name(conn), request, done) if node.users.enabled else None
     if admitted is None:
         _authorized_call(node.users, name, conn, stream_id, head, request, start, done)
         return

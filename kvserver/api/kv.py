@@ -9,7 +9,7 @@ from functools import partial
 
 from google.protobuf.message import DecodeError
 
-from kvserver.api.calls import VERSION, read_call, unchecked, write_call
+from kvserver.api.calls import VERSION, certificate_name, read_call, unchecked, write_call
 from kvserver.api.streams import TaskCall, checked
 from kvserver.errors import Code, KvError
 from kvserver.limits import TXN_BYTES_AT_ONCE, TXN_BYTES_COUNTED_MAX
@@ -74,7 +74,8 @@ def _range_call(node: NodeService) -> UnaryHandler:
             and message[0] == 0x0A
             and (VERSION not in (metadata := head.metadata) or metadata[VERSION].isascii())
         ):
-            response = get_as_user(metadata, message[2:]) if node.is_restricted else get(message[2:])
+            key = message[2:]
+            response = get_as_user(metadata, certificate_name(conn), key) if node.is_restricted else get(key)
             if response is not None:
                 times.quick_gets += 1
                 conn.respond(stream_id, response)

@@ -119,6 +119,8 @@ class Authorizer:
         self.backlogs = StreamBacklogs()
         self._callers: dict[bytes, Caller] = {}
         """Cached callers, by raw token."""
+        self._certificate_callers: dict[str, Caller] = {}
+        """Cached callers, by the name in their certificate."""
         self._latest: tuple[Mapping[bytes, bytes] | None, Caller | None] = None, None
         """The latest call's metadata and caller. A client with many calls in flight sends the same metadata."""
         self._long_calls: list[LongLivedCall] = []
@@ -132,8 +134,10 @@ class Authorizer:
 
     # -- authentication -------------------------------------------------------------------------------------------
 
-    def cached_caller(self, metadata: Mapping[bytes, bytes]) -> Caller | None:
+    def cached_caller(self, metadata: Mapping[bytes, bytes], certificate_name: str) -> Caller | None:
         """Return the cached caller, or None. Hot: called once per authenticated request."""
+        if certificate_name and _token_in(metadata) is None:
+            return self._certificate_caller(metadata, certificate_name)
         latest, caller = self._latest
         if metadata is not latest:
             token = metadata.get(b"token") or metadata.get(b"authorization")
@@ -165,10 +169,20 @@ class Authorizer:
             self._callers[token] = caller
             self._latest = None, None
             return caller
-        if certificate_name and b"grpcgateway-accept" not in metadata:
+        return self._certificate_caller(metadata, certificate_name) if certificate_name else None
+
+    def _certificate_caller(self, metadata: Mapping[bytes, bytes], name: str) -> Caller | None:
+        """Return the caller of a call without a token. The cache holds only its encoded name, and no permissions."""
+        if b"grpcgateway-accept" in metadata:
             # A gateway proxy's certificate must not authenticate the HTTP clients behind it.
-            return Caller(Identity(certificate_name, self._auth.revision), None)
-        return None
+            return None
+        callers, revision = self._certificate_callers, self._auth.revision
+        caller = callers.get(name)
+        if caller is None or caller.who.revision != revision:
+            if len(callers) >= limits.CALLERS_KNOWN_MAX:
+                callers.clear()
+            caller = callers[name] = Caller(Identity(name, revision), None)
+        return caller
 
     def record_use(self, metadata: Mapping[bytes, bytes]) -> None:
         """Restart the idle timer of a call's simple token. A token that is unknown or has expired stays invalid."""
@@ -248,12 +262,14 @@ class Authorizer:
             else:
                 return revision
 
-    def admitted(self, head: CallHead, request: object, done: Done) -> tuple[Caller, Done] | None:
+    def admitted(
+        self, head: CallHead, certificate_name: str, request: object, done: Done
+    ) -> tuple[Caller, Done] | None:
         """Authorize a request from the cache; return the caller and the completion from :meth:`with_recheck`.
 
         None is not a rejection: fall back to :meth:`admit`. Hot: called once per authenticated request.
         """
-        caller = self.cached_caller(head.metadata)
+        caller = self.cached_caller(head.metadata, certificate_name)
         policy = POLICIES.get(head.path, DENIED)
         if caller is None or policy.after_catching_up or policy.is_anonymous:
             return None

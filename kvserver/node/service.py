@@ -218,7 +218,7 @@ class NodeService:
             return None
         return header + record + b"\x20\x01"
 
-    def get_as_user(self, metadata: Mapping[bytes, bytes], key: bytes) -> bytes | None:
+    def get_as_user(self, metadata: Mapping[bytes, bytes], certificate_name: str, key: bytes) -> bytes | None:
         """Like :meth:`get`, with authentication enabled.
 
         Returns None if the read needs full authorization, a read index or memory; the general path handles those.
@@ -227,7 +227,7 @@ class NodeService:
         auth = self._machine.auth
         if not auth.enabled or not self._engine.reads_are_local:
             return None
-        caller = self.users.cached_caller(metadata)
+        caller = self.users.cached_caller(metadata, certificate_name)
         if caller is None or not auth.may_read(caller.user, key):
             return None
         store = self._store

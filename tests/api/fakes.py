@@ -151,7 +151,7 @@ class FakeNode:
         """Refuse the short way."""
         return None
 
-    def get_as_user(self, metadata: object, key: bytes) -> bytes | None:
+    def get_as_user(self, metadata: object, certificate_name: str, key: bytes) -> bytes | None:
         """Refuse the short way."""
         return None
 

@@ -178,6 +178,27 @@ def test_client_certificate_identifies_the_user_except_through_the_gateway() -> 
     assert do(cluster, Client(leader, "bob", certificate="cert"), "KV/Put", put(b"a/1")) == told(DENIED)
 
 
+def test_cached_certificate_user_reads_on_the_fast_path_only_while_it_has_the_permission() -> None:
+    cluster, leader = guarded(1)
+    client = Client(leader, certificate="ann")
+    for _ in range(2):
+        assert isinstance(do(cluster, client, "KV/Range", get(b"a/1")), bytes)
+    assert leader.service.times.quick_gets > 0
+    assert do(cluster, client, "KV/Range", get(b"b/1")) == told(DENIED)
+    # The cached user serves neither a call with a bad token nor one that a gateway proxy forwards.
+    with_token = Client(leader, "stranger", certificate="ann")
+    assert do(cluster, with_token, "KV/Range", get(b"a/1")) == told(errors.InvalidAuthTokenError)
+    proxy = Client(leader, certificate="ann")
+    proxy._metadata = {b"grpcgateway-accept": b"*/*"}
+    assert do(cluster, proxy, "KV/Range", get(b"a/1")) == told(errors.UserEmptyError)
+
+    change_as_root(cluster, leader, "RoleAdd", pb.AuthRoleAddRequest(name="unrelated"))
+    assert isinstance(do(cluster, client, "KV/Range", pb.RangeRequest(key=A[0], range_end=A[1])), bytes)
+    change_as_root(cluster, leader, "UserRevokeRole", pb.AuthUserRevokeRoleRequest(name="ann", role="ann"))
+    assert do(cluster, client, "KV/Range", get(b"a/1")) == told(DENIED)
+    assert do(cluster, client, "KV/Put", put(b"a/1")) == told(DENIED)
+
+
 def test_rpc_without_a_policy_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
     from kvserver.auth.policies import POLICIES
 

@@ -12,6 +12,7 @@ format 5.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 
 from kvserver.version import OLDEST_CLUSTER_VERSION, cluster_version_of, rank
 
@@ -86,6 +87,8 @@ def can_know_users(releases: Iterable[str]) -> bool:
     return not any(release and is_too_old(release, USERS_VERSION) for release in releases)
 
 
+# Cached, because every permission check of a lease asks for the cluster's data format.
+@lru_cache
 def is_too_old(release: str, agreed: str) -> bool:
     """Return whether a release is too old to take part in a cluster at version ``agreed``."""
     return bool(agreed) and rank(release) < rank(agreed)
