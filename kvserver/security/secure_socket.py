@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import weakref
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,8 @@ plaintext may stay buffered here, because the descriptor would not become readab
 """
 _SLICE_BYTES = 8 * RECORD_BYTES_MAX
 """The plaintext encrypted per step, which bounds the ciphertext buffered for a slow peer."""
+
+_CLOSED_IN_HANDSHAKE = "the connection was closed during the TLS handshake"
 
 
 class SecureSocket(socket.socket):
@@ -67,17 +70,28 @@ class SecureSocket(socket.socket):
         """
         loop = asyncio.get_running_loop()
         throttle = throttle_for(loop)
-        in_progress = False
-        while not await throttle.take(partial(self._step, received), in_progress=in_progress):
-            in_progress = True
+        is_complete = await throttle.take(partial(self._first_step, received), in_progress=False)
+        while not is_complete:
             began = loop.time()
             async with asyncio.timeout(timeout_seconds):
                 received = await self.receive()
             timeout_seconds -= loop.time() - began
             if not received:
-                raise ConnectionResetError("the connection was closed during the TLS handshake")
+                raise ConnectionResetError(_CLOSED_IN_HANDSHAKE)
+            is_complete = await throttle.take(partial(self._step, received), in_progress=True)
         # The first request may come with the last message of the handshake.
         self._read_ahead = self.machine.decrypt(b"")
+
+    def _first_step(self, received: bytes) -> bool:
+        """Like :meth:`_step`, but do no work for a client that has left since it sent its first message.
+
+        A client that times out in the throttle's queue connects again. Without this check, a server with a long queue
+        would spend its time on key exchanges for abandoned connections, while the new ones time out too.
+        """
+        with suppress(BlockingIOError):
+            if received and not super().recv(1, socket.MSG_PEEK):
+                raise ConnectionResetError(_CLOSED_IN_HANDSHAKE)
+        return self._step(received)
 
     def _step(self, received: bytes) -> bool:
         """Advance the handshake, which may take milliseconds of CPU; return whether it is complete."""

@@ -58,6 +58,19 @@ async def test_secure_socket_delivers_data_intact_despite_partial_writes(seed: i
 
 
 @pytest.mark.asyncio
+async def test_server_does_no_key_exchange_for_a_client_that_has_left(credentials: Credentials) -> None:
+    one, other = socket.socketpair()
+    with credentials.accept(one) as server, credentials.connect(other, "localhost") as client:
+        client.machine.handshake()
+        socket.socket.sendall(client, client.machine.output())
+        client.shutdown(socket.SHUT_WR)
+        with pytest.raises(ConnectionResetError, match="closed during the TLS handshake"):
+            await server.handshake(60, await server.receive())
+        with pytest.raises(BlockingIOError):
+            socket.socket.recv(client, 1)
+
+
+@pytest.mark.asyncio
 async def test_secure_socket_dup_keeps_the_connection_after_the_original_closes(credentials: Credentials) -> None:
     server, client = await connected(credentials)
     client.send(b"before")
