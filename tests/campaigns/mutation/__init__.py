@@ -7,10 +7,11 @@ copy of the checkout. ``equivalent.toml`` lists the mutants that cannot change b
 Cosmic Ray's own runner is not used, because it runs one fixed command for every mutant, and edits the checkout.
 
 The mutants are drawn at random from the functions that carry the guarantees: locks and election, registration with its
-health checks, discovery's mirror, a consumer group's backlog and commits, the reading of settings, the outbox, the
-client, and the server's leases and Raft. A mutant deletes a statement, or applies one of Cosmic Ray's operators. Those
-negate a condition, shift a boundary or a number, swap an operator, skip a loop or disable an exception handler. Log
-calls, error texts, annotations and constants are not changed.
+health checks, discovery's mirror, topics, a consumer group's backlog and commits, the queue, cron and schedules, the
+reading of settings, the outbox, the client, and the server's leases, Raft, WAL, MVCC and authentication. A mutant
+deletes a statement, or applies one of Cosmic Ray's operators. Those negate a condition, shift a boundary or a number,
+swap an operator, skip a loop or disable an exception handler. Log calls, error texts, annotations and constants are not
+changed.
 
 Each mutant gets at most a minute of tests, from the recipes' part of ``make test`` and from all tests of its own
 package, all on kvserver. A test that fails or hangs twice kills the mutant. A survivor that cannot change behaviour is
@@ -25,4 +26,6 @@ The target is 90 %. The scores in ``docs/trust.md`` come from these samples:
 - The recipes and the outbox: 120 of 4,700 mutants, with seed 2026, on 0.9.0.dev0.
 - The client, health checks, leases and Raft: 60 of 6,300 mutants, with seed 2029, on 0.10.0.dev0. It used a subset of
   the tests, without the Raft simulation. Two earlier samples scored 82 % and 83 %, before more tests were written.
+
+No sample has been drawn yet from topics, the queue, cron, schedules, the WAL, MVCC or authentication.
 """

@@ -26,7 +26,16 @@ from tests.campaigns.summary import print_summary
 
 SCORE_MIN = 0.9
 
-TEST_PATHS = ["tests/recipes", "tests/lease", "tests/raft"]
+TEST_PATHS = [
+    "tests/recipes",
+    "tests/lease",
+    "tests/raft",
+    "tests/storage",
+    "tests/mvcc",
+    "tests/auth",
+    "tests/node/test_authorization.py",
+    "tests/node/test_auth_replication.py",
+]
 
 EQUIVALENT = Path(__file__).with_name("equivalent.toml")
 

@@ -48,6 +48,10 @@ AREAS = {
         ),
         ("tests/recipes/pubsub/",),
     ),
+    "topics": Area(_in("recipes/pubsub", "topic subscriber trimmer"), ("tests/recipes/pubsub/",)),
+    "queue": Area(("recipes/jobs/queue/*",), ("tests/recipes/jobs/",)),
+    "cron": Area(("recipes/jobs/cron/*",), ("tests/recipes/jobs/",)),
+    "schedules": Area(("recipes/jobs/schedules/*",), _in("tests/recipes", "jobs/ service/test_task_schedules.py")),
     "settings": Area(
         _in("recipes/config", "reading/* reloader json_schema/bases json_schema/field_type"), ("tests/recipes/config/",)
     ),
@@ -59,6 +63,9 @@ AREAS = {
     "health": Area(_in("recipes/discovery", "health_check network_check"), ("tests/recipes/discovery/",)),
     "lease": Area(("kvserver/lease/*",), ("tests/lease/",)),
     "raft": Area(("kvserver/raft/*",), ("tests/raft/",)),
+    "wal": Area(("kvserver/storage/wal*",), ("tests/storage/",)),
+    "mvcc": Area(("kvserver/mvcc/*",), ("tests/mvcc/",)),
+    "auth": Area(("kvserver/auth/*",), _in("tests", "auth/ node/test_authorization.py node/test_auth_replication.py")),
 }
 
 MODULES = {module: area for area in AREAS.values() for module in area.modules}

@@ -1,4 +1,7 @@
-"""Which tests execute each line. A test file is run again only if it, or a module that it executed, has changed."""
+"""Which tests execute each line.
+
+A test file is run again only if it, a module that it executed, or the definition of the areas has changed.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.campaigns.mutation.areas import MODULES
+from tests.campaigns.mutation.areas import AREAS, MODULES
 from tests.campaigns.mutation.mutants import Mutant
 from tests.campaigns.mutation.workspace import HOME, Workspace
 
@@ -75,8 +78,12 @@ def load(workspace: Workspace, paths: list[str], jobs: int) -> list[RecordedTest
         return hashlib.sha256(path.read_bytes()).hexdigest() if path.exists() else ""
 
     def is_current(file: str) -> bool:
-        return file in stored and all(fingerprint(name) == old for name, old in stored[file]["sources"].items())
+        if file not in stored or stored[file].get("areas") != areas:
+            return False
+        return all(fingerprint(name) == old for name, old in stored[file]["sources"].items())
 
+    # The areas decide which modules are traced, and which slow tests run. A record says nothing about other areas.
+    areas = hashlib.sha256(repr(AREAS).encode()).hexdigest()
     stored = json.loads(STORED.read_text()) if STORED.exists() else {}
     files = [file for path in paths for file in _test_files(workspace.root, path)]
     if outdated := [file for file in files if not is_current(file)]:
@@ -85,7 +92,7 @@ def load(workspace: Workspace, paths: list[str], jobs: int) -> list[RecordedTest
         for file in outdated:
             tests = {name: test for name, test in recorded.items() if name.startswith(f"{file}::")}
             sources = {file, *(module for test in tests.values() for module in test["lines"])}
-            stored[file] = {"sources": {name: fingerprint(name) for name in sources}, "tests": tests}
+            stored[file] = {"areas": areas, "sources": {name: fingerprint(name) for name in sources}, "tests": tests}
         STORED.write_text(json.dumps(stored))
     return [
         RecordedTest(name, test["seconds"], test["starts_programs"], test["lines"])

@@ -13,9 +13,9 @@ import pytest
 pytest.importorskip("cosmic_ray")
 pytest.importorskip("fcntl")
 
-from tests.campaigns.mutation import trial
-from tests.campaigns.mutation.__main__ import Outcome, read_equivalent, report, select
-from tests.campaigns.mutation.areas import AREAS, ROOT
+from tests.campaigns.mutation import line_index, trial
+from tests.campaigns.mutation.__main__ import TEST_PATHS, Outcome, read_equivalent, report, select
+from tests.campaigns.mutation.areas import AREAS, OWN_TESTS, ROOT, Area
 from tests.campaigns.mutation.line_index import RecordedTest, choose_tests
 from tests.campaigns.mutation.mutants import mutants_of
 from tests.support.platforms import needs_linux
@@ -74,6 +74,33 @@ def test_syntax_that_the_parser_skips_is_an_error():
 def test_every_pattern_of_an_area_names_a_module():
     patterns = [pattern for area in AREAS.values() for pattern in area.patterns]
     assert [pattern for pattern in patterns if not any(ROOT.glob(f"{pattern}.py"))] == []
+
+
+def test_own_tests_of_every_area_exist_and_are_used_by_default():
+    assert [path for path in OWN_TESTS if not (ROOT / path).exists()] == []
+    assert [path for path in OWN_TESTS if not path.startswith(tuple(TEST_PATHS))] == []
+
+
+@pytest.mark.parametrize(
+    "changed_area",
+    [Area(("recipes/jobs/once/*",), ("tests/raft/",)), replace(AREAS["raft"], tests=("tests/raft/", "tests/lease/"))],
+    ids=["modules", "own tests"],
+)
+def test_lines_are_recorded_again_after_the_areas_have_changed(changed_area, monkeypatch, tmp_path):
+    files = ["tests/raft/test_a.py", "tests/lease/test_b.py"]
+    record = MagicMock(return_value={})
+    monkeypatch.setattr(line_index, "_record", record)
+    monkeypatch.setattr(line_index, "STORED", tmp_path / "lines.json")
+    workspace = MagicMock(root=tmp_path)
+    line_index.load(workspace, files, jobs=1)
+    line_index.load(workspace, files, jobs=1)
+    assert record.call_count == 1
+
+    # A run with some of the files must not make the records of the others look current.
+    monkeypatch.setitem(AREAS, "raft", changed_area)
+    line_index.load(workspace, files[:1], jobs=1)
+    line_index.load(workspace, files, jobs=1)
+    assert [call.args[1] for call in record.call_args_list] == [files, files[:1], files[1:]]
 
 
 def test_sample_depends_only_on_its_seed(monkeypatch):
