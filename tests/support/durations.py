@@ -91,14 +91,16 @@ class Recorder:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    description = f"update {STORED.name} and {STORED_CPU.name} for the --suite"
+    description = f"update {STORED.name} and {STORED_CPU.name} after a whole --suite"
     parser.addoption("--record-durations", action="store_true", help=description)
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("record_durations") and config.getoption("suite"):
         config.pluginmanager.register(CpuMeter())
-        if not hasattr(config, "workerinput"):
+        # A run of selected files, such as make test-as-user-short, must not replace the record of the whole suite.
+        is_whole_suite = config.args_source is not pytest.Config.ArgsSource.ARGS
+        if is_whole_suite and not hasattr(config, "workerinput"):
             config.pluginmanager.register(Recorder(config.getoption("suite")))
 
 
