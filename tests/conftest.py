@@ -34,6 +34,7 @@ pytest_plugins = [
     "tests.support.log_noise",
     "tests.support.reruns",
     "tests.support.suites",
+    "tests.support.trust_store",
 ]
 
 SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}

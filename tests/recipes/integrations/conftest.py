@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-import trustme
 
 from recipes import Instance, sync
 from recipes.discovery import load_balancing
@@ -41,14 +40,6 @@ def backend() -> Iterator[Callable[..., Backend]]:
     yield start
     for each in started:
         each.stop()
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _small_trust_store() -> Iterator[None]:
-    """Trust one unrelated CA by default: parsing the system's bundle for each client takes longer than most tests."""
-    with trustme.CA().cert_pem.tempfile() as bundle, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("SSL_CERT_FILE", bundle)
-        yield
 
 
 @pytest.fixture(autouse=True)
