@@ -13,6 +13,11 @@ from collections.abc import Callable
 
 SECONDS_MAX = 60.0
 
+POLL_SECONDS = 0.005
+REQUEST_POLL_SECONDS_MAX = 0.05
+REQUEST_POLL_GROWTH = 1.2
+"""A condition that is awaited usually sends requests. Every 5 ms, those would keep the client and the server busy."""
+
 ITERATIONS = 40
 """More loop iterations than any chain of tasks needs that waits for neither I/O nor a timer."""
 
@@ -34,14 +39,18 @@ def until(
 async def eventually(condition: Callable[[], object]) -> None:
     """Let the loop run until ``condition`` returns something true. What it returns is awaited, if it can be."""
     deadline = time.monotonic() + SECONDS_MAX
+    interval = POLL_SECONDS
     while True:
         is_last = time.monotonic() > deadline
         found = condition()
-        if await found if inspect.isawaitable(found) else found:
+        if inspect.isawaitable(found):
+            found = await found
+            interval = min(interval * REQUEST_POLL_GROWTH, REQUEST_POLL_SECONDS_MAX)
+        if found:
             return
         if is_last:
             raise AssertionError("it never came true")
-        await asyncio.sleep(0.005)
+        await asyncio.sleep(interval)
 
 
 async def run_ready_tasks() -> None:
