@@ -1,8 +1,13 @@
 """One scenario under gevent. Arguments: endpoint, namespace, scenario, and what not to patch (or ``all``)."""
 
 import sys
+from functools import cache
+from importlib import metadata
 
 from gevent import monkey
+
+# To find its plugins, patch_all() would read the metadata of every development package 25 times.
+metadata.entry_points = cache(metadata.entry_points)
 
 if sys.argv[4:] != ["all"]:
     monkey.patch_all(**dict.fromkeys(sys.argv[4:], False))
