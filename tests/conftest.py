@@ -29,6 +29,7 @@ pytest_plugins = [
     "tests.support.crashes",
     "tests.support.disk_space",
     "tests.support.durations",
+    "tests.support.jitter",
     "tests.support.leaks",
     "tests.support.library_warnings",
     "tests.support.log_noise",

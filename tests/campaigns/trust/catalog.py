@@ -104,6 +104,10 @@ _SLOW_SUITES = [
     Step("test-release", "Python 3.11: the release suite", "make test-release", needs=_LONG_SUITES),
 ]
 
+_JITTER = Step(
+    "jitter", "The recipes' tests pass with delays and stalls", "python -m tests.campaigns.jitter --seeds 10"
+)
+
 PLATFORMS = [_MAIN_SUITE, *_SLOW_SUITES, *_OTHER_PLATFORMS]
 """The rows of the table in ``docs/versions.md``."""
 
@@ -342,7 +346,7 @@ CAMPAIGNS = [
 ]
 """The rows of the table in ``docs/trust.md``."""
 
-STEPS = [*_QUICK_CHECKS, _MAIN_SUITE, *_OTHER_PLATFORMS, *_BENCHMARKS, *_SLOW_SUITES, *CAMPAIGNS]
+STEPS = [*_QUICK_CHECKS, _MAIN_SUITE, *_OTHER_PLATFORMS, *_BENCHMARKS, *_SLOW_SUITES, _JITTER, *CAMPAIGNS]
 """The steps of a release, with the quick ones first. Each lane runs its steps in this order."""
 
 CAMPAIGN_TARGETS = (
@@ -351,6 +355,7 @@ CAMPAIGN_TARGETS = (
     "network",
     "model",
     "mutation",
+    "jitter",
     "sim",
     "raft",
     "fuzz",
