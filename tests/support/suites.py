@@ -3,6 +3,10 @@
 ``--suite`` selects by one function, :func:`suite_of`, so each test is in exactly one suite. The main suite has five
 minutes on two cores, which go first to the tests whose failure would cost users most. It needs only Python: a test
 there fails if it starts Go, a browser or a program of genuine etcd.
+
+Most tests of the recipes have a variant on kvserver and one on etcd. ``--etcd-third`` leaves out two thirds of the
+variants on etcd, so that CI has time for the rest. It keeps the tests of guarantees, and those that ask for
+the fixture ``etcd``.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import zlib
 from collections.abc import Generator
 from pathlib import Path
 
@@ -29,10 +34,21 @@ def in_release(*values: object) -> object:
     return pytest.param(*values, marks=pytest.mark.release)
 
 
+def is_etcd_variant(item: pytest.Item) -> bool:
+    """Return whether a test is the variant of a parametrized test that runs on etcd."""
+    return hasattr(item, "callspec") and _ETCD_VARIANT.search(item.callspec.id) is not None
+
+
 def needs_etcd(item: pytest.Item) -> bool:
-    """Return whether a test uses the fixture ``etcd``, or is the variant of a parametrized test that runs on etcd."""
-    is_etcd_variant = hasattr(item, "callspec") and _ETCD_VARIANT.search(item.callspec.id) is not None
-    return is_etcd_variant or "etcd" in getattr(item, "fixturenames", ())
+    """Return whether a test uses the fixture ``etcd``, or is a variant that runs on etcd."""
+    return is_etcd_variant(item) or "etcd" in getattr(item, "fixturenames", ())
+
+
+def is_in_third(item: pytest.Item, third: int) -> bool:
+    """Return whether ``--etcd-third`` keeps a test. That depends on its name, but not on which other tests exist."""
+    if not is_etcd_variant(item) or item.get_closest_marker("guarantee"):
+        return True
+    return zlib.crc32(item.nodeid.encode()) % 3 == third
 
 
 def suite_of(item: pytest.Item) -> str:
@@ -76,6 +92,7 @@ class ForeignProgramGuard:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--suite", choices=SUITES, help="only the tests of make test, test-slow or test-release")
+    parser.addoption("--etcd-third", type=int, choices=range(3), help="only this third of the variants on etcd")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -94,11 +111,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    suite = config.getoption("suite")
-    if suite is None:
-        return
+    suite, third = config.getoption("suite"), config.getoption("etcd_third")
     selected, deselected = [], []
     for item in items:
-        (selected if suite_of(item) == suite else deselected).append(item)
+        is_selected = suite in (None, suite_of(item)) and (third is None or is_in_third(item, third))
+        (selected if is_selected else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected

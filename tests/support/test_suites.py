@@ -49,6 +49,34 @@ def test_marks_put_each_test_into_exactly_one_suite(pytester: pytest.Pytester) -
     assert passed(pytester, "--suite=release") == {"test_rare", "test_scripted[etcd]"}
 
 
+def test_thirds_divide_the_etcd_variants_and_keep_all_other_tests(pytester: pytest.Pytester) -> None:
+    pytester.makeini("[pytest]\nmarkers = guarantee")
+    pytester.makepyfile(
+        """
+        import pytest
+
+        @pytest.fixture
+        def etcd(): pass
+
+        def test_only_on_etcd(etcd): pass
+
+        @pytest.mark.guarantee
+        @pytest.mark.parametrize("server", ["etcd"])
+        def test_guarantee(server): pass
+
+        @pytest.mark.parametrize("number", range(12))
+        @pytest.mark.parametrize("server", ["etcd", "kvserver"])
+        def test_recipe(server, number): pass
+        """
+    )
+    variants = {f"test_recipe[etcd-{number}]" for number in range(12)}
+    others = passed(pytester) - variants
+    thirds = [passed(pytester, f"--etcd-third={third}") for third in range(3)]
+    assert len(others) == 14
+    assert all(others < third for third in thirds)
+    assert sorted(name for third in thirds for name in third - others) == sorted(variants)
+
+
 def test_main_suite_does_not_import_a_file_whose_tests_are_all_slow(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         test_slow_file="import pytest\npytestmark = [pytest.mark.slow]\nraise ImportError",
