@@ -278,6 +278,7 @@ operations#what-the-exit-codes-mean: reference/server#exit-codes
 reference/alerts#prometheus-metrics-and-alert-runbook: reference/alerts#key-server-metrics
 reference/config#changes-after-a-rejection: reference/config-documents#changes-after-a-rejection
 reference/config#defaults-that-set-cannot-keep: reference/config-documents#defaults-that-set-cannot-keep
+reference/config#example: tutorials/hot-configuration
 reference/config#how-bases-are-merged: reference/config-documents#how-bases-are-merged
 reference/config#how-kvctl-config-set-parses-values: reference/config-documents#how-kvctl-config-set-parses-values
 reference/config#warnings-about-other-layers: reference/config-documents#warnings-about-other-layers
@@ -296,6 +297,7 @@ reference/integrations#other-differences-from-grpcios-channels: reference/integr
 reference/jobs#cancel-a-job: how-to/background-tasks#delay-inspect-and-cancel-a-job
 reference/jobs#retries: how-to/background-tasks#retries-and-the-dead-letter-queue
 reference/limits#library-kvctl-and-console: reference/limits#recipes
+reference/locks#example: tutorials/locks
 reference/locks#lock-timeout: reference/timeouts#waiting-for-a-lock
 reference/messages#items-are-not-processed: reference/messages#jobs-are-not-processed
 reference/messages#items-are-processed-twice: reference/messages#a-job-runs-twice

@@ -15,7 +15,7 @@ from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough
 
 pytestmark = MARKS
 
-WITHOUT_EXAMPLE = {"index.md", "discovery.md", "pubsub.md"}
+WITHOUT_EXAMPLE = {"index.md", "config.md", "discovery.md", "locks.md", "pubsub.md"}
 
 
 def examples() -> Iterator[tuple[str, str | None]]:
