@@ -160,7 +160,9 @@ class HealthCheck(ABC):
         overdue = self._overdue_calls(connection)
         is_silent = connection.bytes_received == self._bytes_received
         delay = CHECK_SECONDS
-        if not (is_silent or overdue):  # a silence may have begun since the last check, and that part counts too
+        # The member may have fallen silent since the last check. Count the next interval from its last response, so
+        # that the silence is noticed without an extra delay.
+        if not (is_silent or overdue):
             delay = max(CHECK_SECONDS / 2, CHECK_SECONDS - connection.quiet_seconds)
         self._timer = asyncio.get_running_loop().call_later(delay, self._check)
         if not is_silent:

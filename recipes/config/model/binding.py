@@ -379,7 +379,8 @@ class Binding(Generic[Model]):
         is_the_same = self._comparison_with(merged)
         ignored: set[Path] = set()
         for batch, may_be_alias in self._batches(unknown, merged):
-            # If a validator sorts by a name, removing it everywhere may keep the order, unlike removing it in places.
+            # A validator may sort items by an undeclared field. Removing that field from all items can leave their
+            # order unchanged, which would make it look ignored, so also remove it from only every second item.
             removals = (batch, batch[::2])
             if len(batch) > 1 and all(is_the_same(without_fields(merged, paths)) for paths in removals):
                 ignored.update(batch)

@@ -241,6 +241,9 @@ class TreeBuilder:
         if node.is_unchanged and dump in (None, "") and source.stored not in (None, "") and node.is_left_out:
             # The stored placeholder may expand to a secret in other processes, so the new object must not inherit it.
             # The default may be empty only here too, so it is stored only to override a base or the environment.
+            # The new object still inherits the placeholder if the caller uses ``publish`` or a dataclass, passes the
+            # empty value itself or a nested model that equals the old one, or if the placeholder expands to a default
+            # other than "" or None, such as an empty list.
             node.is_unchanged = False
             node.data = ABSENT if node.outside is ABSENT else dump
         node.is_secret = () in secrets or is_secret(value)

@@ -2,6 +2,18 @@
 
 A validator may sort, filter or rename its input, and pydantic does not say how. A pairing is therefore only a proposal:
 a writer uses the first one whose document reads back.
+
+If a validator has expanded a placeholder such as ``"$MAIL_KEY"``, a value without a pair is stored with its secret.
+These changes can leave a value without a pair:
+
+- The writer changes a set, or a list to which a validator adds items. Nothing shows which stored item each value came
+  from.
+- In one call, it renames and edits an entry of a mapping, or moves and edits an item of a list so that it resembles
+  another item.
+- It reorders a list that a validator sorts by a field that the model does not declare.
+- A validator reorders the items of a list, or reorders and renames the entries of a mapping, and also changes every
+  value in them.
+- A validator renames the keys of a mapping, for example to lower case, and a dotted name contains a renamed key.
 """
 
 from __future__ import annotations
