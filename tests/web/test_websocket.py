@@ -3,7 +3,7 @@
 import asyncio
 import json
 from base64 import b64encode
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from socket import SO_SNDBUF, SOL_SOCKET
 
 import pytest
@@ -35,10 +35,16 @@ LARGE_BYTES = 2 * limits.WIRE_STREAM_HIGH_WATER_BYTES
 
 
 @asynccontextmanager
-async def opened(port, path="lease/keepalive", subprotocols=None, **headers):
-    request = HTTPRequest(f"ws://127.0.0.1:{port}/v3/{path}", headers=headers)
-    with closing(await websocket_connect(request, subprotocols=subprotocols)) as socket:
+async def opened(port, path="lease/keepalive", subprotocols=None, tls=None, **headers):
+    request = HTTPRequest(f"{'wss' if tls else 'ws'}://127.0.0.1:{port}/v3/{path}", headers=headers, ssl_options=tls)
+    socket = await websocket_connect(request, subprotocols=subprotocols)
+    stream = socket.protocol.stream
+    try:
         yield socket
+    finally:
+        socket.close()
+        # Tornado's client keeps its socket until the server's close frame arrives, which may be after the test's end.
+        stream.close()
 
 
 async def read(socket):
@@ -92,11 +98,9 @@ async def test_each_request_gets_one_message_and_closing_ends_the_call():
 
 async def test_websocket_works_over_tls(tmp_path):
     authority = TestAuthority(tmp_path)
-    async with secure(authority) as served:
-        request = HTTPRequest(f"wss://127.0.0.1:{served.port}/v3/lease/keepalive", ssl_options=authority.context())
-        with closing(await websocket_connect(request)) as socket:
-            await socket.write_message('{"ID":1}'.rjust(60_000))
-            assert (await read(socket))["result"]["ID"] == "1"
+    async with secure(authority) as served, opened(served.port, tls=authority.context()) as socket:
+        await socket.write_message('{"ID":1}'.rjust(60_000))
+        assert (await read(socket))["result"]["ID"] == "1"
 
 
 async def test_response_that_is_converted_in_slices_is_one_message():
@@ -208,9 +212,10 @@ async def test_pings_of_a_client_that_does_not_read_get_a_bounded_number_of_pong
 async def test_incomplete_request_waits_for_the_request_budget_while_small_ones_are_served():
     spent = SpentBudget()
     async with serving(requests=spent.budget) as served, opened(served.port) as socket:
-        for part in ('{"ID":1,"padding":"', "x" * 60_000, "x" * 60_000, '"}'):
+        # The budget stops reading once the requests that wait have buffered 500,000 bytes.
+        for part in ('{"ID":1,"padding":"', *["x" * 60_000] * 9, '"}'):
             await socket.write_message(part)
-        await eventually(lambda: spent.budget.waiting)
+        await eventually(lambda: spent.budget._held_back or served.rpcs.streams)
         async with opened(served.port) as other:
             await other.write_message('{"ID":2}')
             await read(other)
