@@ -2,7 +2,8 @@
 
 A step takes from 0.05 ms to several milliseconds depending on the key type, so the budget is time, not steps.
 Handshakes in progress have priority, so the first of a thousand clients finish early instead of all finishing last.
-Established connections are served between iterations.
+Established connections are served between iterations. While handshakes wait, they get as much time as those connections
+have just taken, up to a limit. With a fixed budget, a busy server would admit only one client in several iterations.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from kvserver.limits import TLS_HANDSHAKES_SLICE_SECONDS
+from kvserver.limits import TLS_HANDSHAKES_SLICE_SECONDS, TLS_HANDSHAKES_SLICE_SECONDS_MAX
 
 T = TypeVar("T")
 
@@ -32,6 +33,8 @@ class HandshakeThrottle:
         self._clock = clock
         self._is_busy = False
         """Whether a step has run in this iteration, or steps are queued."""
+        self._paused_at = 0.0
+        """When the latest step ended."""
         self._in_progress: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
         self._new: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
 
@@ -40,7 +43,10 @@ class HandshakeThrottle:
         if not self._is_busy:
             self._is_busy = True
             self._loop.call_soon(self._work)
-            return step()
+            try:
+                return step()
+            finally:
+                self._paused_at = self._clock()
         done: asyncio.Future[T] = self._loop.create_future()
         (self._in_progress if in_progress else self._new).append((step, done))
         return await done
@@ -51,7 +57,8 @@ class HandshakeThrottle:
             self._is_busy = False
             return
         self._loop.call_soon(self._work)
-        until = self._clock() + TLS_HANDSHAKES_SLICE_SECONDS
+        now = self._clock()
+        until = now + min(max(now - self._paused_at, TLS_HANDSHAKES_SLICE_SECONDS), TLS_HANDSHAKES_SLICE_SECONDS_MAX)
         while waiting := self._in_progress or self._new:
             step, done = waiting.popleft()
             if done.done():
@@ -63,6 +70,7 @@ class HandshakeThrottle:
                 done.exception()  # mark it as retrieved: the waiter may be cancelled before it wakes
             if self._clock() >= until:
                 break
+        self._paused_at = self._clock()
 
 
 _throttles: WeakKeyDictionary[asyncio.AbstractEventLoop, HandshakeThrottle] = WeakKeyDictionary()

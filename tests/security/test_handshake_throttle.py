@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from kvserver.limits import TLS_HANDSHAKES_SLICE_SECONDS
+from kvserver.limits import TLS_HANDSHAKES_SLICE_SECONDS, TLS_HANDSHAKES_SLICE_SECONDS_MAX
 from kvserver.security.handshake_throttle import HandshakeThrottle
 
 pytestmark = pytest.mark.asyncio
@@ -18,11 +18,13 @@ class Work:
 
     Args:
         seconds: how long each takes.
+        other_seconds: how long the loop's other work takes in each pass.
     """
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: float, other_seconds: float = 0.0) -> None:
         self._loop = asyncio.get_running_loop()
         self._seconds = seconds
+        self._other_seconds = other_seconds
         self._now = 0.0
         self._pass = 0
         self.throttle = HandshakeThrottle(self._loop, lambda: self._now)
@@ -31,6 +33,7 @@ class Work:
 
     def _count(self) -> None:
         self._pass += 1
+        self._now += self._other_seconds
         self._counting = self._loop.call_soon(self._count)
 
     def _step(self, name: str) -> str:
@@ -69,6 +72,14 @@ async def test_tls_handshake_throttle_runs_several_fast_steps_per_loop_pass_up_t
     work = Work(TLS_HANDSHAKES_SLICE_SECONDS / 10)
     await work.all("abcdefghijklmnopqrstuvwxyz")
     assert 5 <= work.most <= 11
+
+
+@pytest.mark.parametrize(("other_work", "steps"), [(0.45, 5), (100, 10)])
+async def test_handshakes_get_as_much_time_as_other_work_up_to_a_limit(other_work: float, steps: int) -> None:
+    limit = TLS_HANDSHAKES_SLICE_SECONDS_MAX
+    work = Work(0.101 * limit, other_work * limit)
+    await work.all("abcdefghijklmnopqrstuvwxyz")
+    assert work.most == steps
 
 
 async def test_handshake_throttle_skips_a_cancelled_waiter() -> None:
