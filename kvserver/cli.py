@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 from kvserver import limits
 from kvserver.config import IGNORED, Config, Flag, UsageError
 from kvserver.config.flag_parsing import LOG_STREAMS, SECTIONS
+from kvserver.config.redaction import hide_in_arguments
 from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
 from kvserver.system.log_pipe import stream_handler
 from kvserver.system.processes import on_stop_signals, run_on_fastest_loop
@@ -418,9 +419,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         set_up_logging()
         log.critical("the server settings are invalid", extra={"error": str(error)})
         return EXIT_FAILURE
-    log.info(
-        "running", extra={"arguments": arguments, "kvserver-version": KVSERVER_VERSION, "etcd-version": ETCD_VERSION}
-    )
+    shown = hide_in_arguments(arguments)
+    log.info("running", extra={"arguments": shown, "kvserver-version": KVSERVER_VERSION, "etcd-version": ETCD_VERSION})
     for notice in (*platform_notices(), *config.notices):
         log.warning("%s", notice)
     if not config.data_dir:

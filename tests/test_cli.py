@@ -182,6 +182,12 @@ def test_server_logs_warnings_in_console_format_and_exits_on_sigint(tmp_path: Pa
         assert process.wait(20) == -signal.SIGINT
 
 
+def test_logged_command_line_omits_the_login_of_a_url(tmp_path: Path) -> None:
+    with started(tmp_path, "--discovery-proxy=http://ann:hunter2@proxy.invalid") as (_, _, lines):
+        assert any("--discovery-proxy=http://<secret>@proxy.invalid" in line for line in lines)
+        assert not any("hunter2" in line for line in lines)
+
+
 def test_sigterm_stops_a_member_that_waits_for_its_peers(tmp_path: Path) -> None:
     one, other = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     with subprocess.Popen(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
+from itertools import pairwise
 
 HIDDEN = "<secret>"
 
@@ -33,6 +35,15 @@ def hide_in_argument(word: str) -> str:
     """Return one word of a command line, such as ``--flag=value``, without passwords."""
     flag, separator, value = word.partition("=")
     return hide_logins(f"{flag}={hide_password(flag.lstrip('-'), value)}" if separator else word)
+
+
+def hide_in_arguments(words: Sequence[str]) -> list[str]:
+    """Return a command line without passwords. A flag's value may be the next word.
+
+    >>> hide_in_arguments(["--discovery-password", "hunter2", "--discovery-password=hunter2"])
+    ['--discovery-password', '<secret>', '--discovery-password=<secret>']
+    """
+    return [hide_in_argument(hide_password(before.lstrip("-"), word)) for before, word in pairwise(["", *words])]
 
 
 def may_contain_password(text: str) -> bool:
