@@ -432,6 +432,7 @@ class StreamCall:
             handler.on_message(message)
 
     def _malformed(self, error: JsonError) -> None:
+        self._splitter.clear()
         if self._handler is not None:
             log.info("malformed request stream from %s: %s", self.peer, error)
             self._half_close()
@@ -461,6 +462,7 @@ class StreamCall:
     def _close(self, code: int) -> None:
         """End the call with a status code. The metrics count it if it has reached its handler."""
         self.closed = True
+        self._splitter.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -104,6 +104,10 @@ class Splitter:
             return [self._cut(self._position)]
         raise JsonError("unexpected EOF")
 
+    def clear(self) -> None:
+        """Free the buffered input. A splitter refers to itself, so only the garbage collector would do that."""
+        self._buffer.clear()
+
     def _cut(self, end: int) -> bytes:
         value = bytes(self._buffer[:end])
         del self._buffer[:end]
@@ -292,6 +296,9 @@ def first_value(body: bytes, scan_bytes_max: int) -> object:
         raise JsonError("exceeded max depth") from None
     except ValueError:
         splitter = Splitter()
-        if not list(splitter.feed(body[:scan_bytes_max]).values()) and len(body) <= scan_bytes_max:
-            splitter.finish()
+        try:
+            if not list(splitter.feed(body[:scan_bytes_max]).values()) and len(body) <= scan_bytes_max:
+                splitter.finish()
+        finally:
+            splitter.clear()
         raise JsonError("invalid character in JSON") from None

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import gc
+import json
+from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from types import FrameType
 
 import grpc.aio
 import pytest
 import pytest_asyncio
 from google.protobuf.message import Message
+from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
 from kvserver import errors
 from kvserver.config import Config
@@ -57,6 +60,19 @@ REQUESTS = {
     "campaign": ("/v3electionpb.Election/Campaign", election_pb2.CampaignRequest(name=LARGE, lease=UNKNOWN_LEASE)),
     "leader": ("/v3electionpb.Election/Leader", election_pb2.LeaderRequest(name=LARGE)),
     "proclaim": ("/v3electionpb.Election/Proclaim", election_pb2.ProclaimRequest(leader={"key": LARGE, "rev": 5})),
+}
+
+KEY = b64encode(LARGE).decode()
+GATEWAY_REQUESTS = {
+    "unknown lease": ("kv/put", json.dumps({"key": KEY, "lease": UNKNOWN_LEASE})),
+    "invalid base64": ("kv/put", json.dumps({"key": KEY + "!"})),
+    "truncated": ("kv/put", json.dumps({"key": KEY})[:-1]),
+    "too large": ("kv/put", json.dumps({"key": "a2V5", "value": b64encode(LARGE * 34).decode()})),
+    "future revision": ("kv/range", json.dumps({"key": KEY, "revision": FUTURE_REVISION})),
+    "lock": ("lock/lock", json.dumps({"name": KEY, "lease": UNKNOWN_LEASE})),
+    "invalid watch": ("watch", json.dumps({"create_request": {"key": KEY + "!"}})),
+    "truncated watch": ("watch", json.dumps({"create_request": {"key": KEY}})[:-1]),
+    "unknown route": ("nothing", KEY),
 }
 
 
@@ -151,6 +167,20 @@ async def test_rejected_grpc_request_leaves_nothing_behind(secured):
             for caller, token in secured.tokens.items():
                 response = await secured.call(method, request, token)
                 assert response is None or pb.WatchResponse.FromString(response).canceled, (name, caller)
+                found[name, caller] = await secured.leftovers()
+    assert not any(found.values()), {case: kept for case, kept in found.items() if kept}
+
+
+@pytest.mark.asyncio
+async def test_rejected_gateway_request_leaves_nothing_behind(secured):
+    found = {}
+    with closing(SimpleAsyncHTTPClient(force_instance=True)) as http, collector_off():
+        for name, (route, body) in GATEWAY_REQUESTS.items():
+            for caller, token in secured.tokens.items():
+                headers = {"Authorization": token} if token else {}
+                url = f"{secured.url}/v3/{route}"
+                response = await http.fetch(url, method="POST", body=body, headers=headers, raise_error=False)
+                assert response.code >= 400, (name, caller)
                 found[name, caller] = await secured.leftovers()
     assert not any(found.values()), {case: kept for case, kept in found.items() if kept}
 
