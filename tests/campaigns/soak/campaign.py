@@ -18,13 +18,12 @@ import tempfile
 import time
 import urllib.request
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Self
 
 from recipes import Client, Registry
-from recipes.client.maintenance import KvHash
 from tests.campaigns.faults.checker import HistoryError
 from tests.campaigns.soak import roles, stacks
 from tests.campaigns.soak.fleet import NAMESPACE, PARTITIONS, TTL
@@ -330,20 +329,23 @@ class Campaign:
 
     async def _compare_members(self, what: str) -> None:
         """Make sure that all members have the same keys and the same history, as far as none has compacted it."""
-        for _ in range(COMPARISONS):
-            revision = await self._revision()
-            hashes = {member.name: await self._hash_of(member, revision) for member in self._members}
-            if len({one.compact_revision for one in hashes.values()}) == 1:
-                if len(set(hashes.values())) > 1:
-                    raise StoppedError(f"the members differ at revision {revision} after {what}: {hashes}")
-                return
-        raise StoppedError(f"the members did not compact alike after {what}")
+        async with AsyncExitStack() as stack:
+            clients = [await stack.enter_async_context(self._root_at(member)) for member in self._members]
+            for _ in range(COMPARISONS):
+                revision = await self._revision()
+                # The read is linearizable, so each member has that revision afterwards.
+                await asyncio.gather(*(client.range("none") for client in clients))
+                # The leader compacts every second, so the hashes are requested concurrently, on open connections.
+                hashes = await asyncio.gather(*(client.maintenance.hash_kv(revision=revision) for client in clients))
+                if len({one.compact_revision for one in hashes}) == 1:
+                    if len(set(hashes)) > 1:
+                        raise StoppedError(f"the members differ at revision {revision} after {what}: {hashes}")
+                    return
+        raise StoppedError(f"the members did not compact alike after {what}: {hashes}")
 
-    async def _hash_of(self, member: ServerProcess, revision: int) -> KvHash:
+    def _root_at(self, member: ServerProcess) -> Client:
         variables = self._users["root"] | {"ETCDCTL_ENDPOINTS": member.client_url}
-        async with Client.from_env(variables, timeout=PATIENCE_SECONDS) as client:
-            await client.range("none")  # linearizable: it has that revision now
-            return await client.maintenance.hash_kv(revision=revision)
+        return Client.from_env(variables, timeout=PATIENCE_SECONDS)
 
     async def _revision(self) -> int:
         return (await self._root.range("none")).revision
