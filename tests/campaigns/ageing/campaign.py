@@ -41,6 +41,9 @@ from tests.support.processes import ServerProcess
 
 ROLES = "tests.campaigns.ageing.roles"
 
+TIMEOUTS = dict.fromkeys(("KVCTL_COMMAND_TIMEOUT", "KVCTL_DIAL_TIMEOUT"), f"{PATIENCE_SECONDS}s")
+"""The instances of a generation share one process, so each TLS handshake waits for those of all the others."""
+
 NAMES_PER_INSTANCE = 10
 SAMPLES = 20
 SETTLE_SECONDS = 20
@@ -224,7 +227,7 @@ def run(*, generations: int, generation_size: int, members: int, seed: int) -> C
         web_user = cluster.add_service("web", f"{ROLES}:web", "--publish=orders")
         resident_user = cluster.add_service(RESIDENT, f"{ROLES}:resident", "--write=locks/")
         # The short-lived instances run in this process, and read their certificate from its environment.
-        running.enter_context(mock.patch.dict(os.environ, web_user, KVCTL_COMMAND_TIMEOUT=f"{PATIENCE_SECONDS}s"))
+        running.enter_context(mock.patch.dict(os.environ, web_user | TIMEOUTS))
         residents = {kind: running.enter_context(resident(kind, resident_user)) for kind in ("blocking", "async")}
         campaign = Campaign(cluster, residents, generation_size, seed)
         asyncio.run(campaign.run(generations))
