@@ -13,10 +13,12 @@ from __future__ import annotations
 import json
 
 from recipes._base.enum_names import plain_text
+from recipes.client.txn import Compare, Value
 from recipes.client.types import KeyValue
 from recipes.jobs.queue.store import QueueStore
 
-_COPY_FIELD = "is_copy"
+_ORIGINAL_START = b'{"tries"'
+"""How every unmarked attempt record begins. A copy begins with its mark, and therefore sorts before this."""
 
 
 def legacy_key(store: QueueStore, item_id: str) -> str | None:
@@ -27,9 +29,14 @@ def legacy_key(store: QueueStore, item_id: str) -> str | None:
 
 def marked_as_copy(record: str) -> str:
     """Return an encoded attempt record with the mark of a copy. Older releases ignore the mark."""
-    return json.dumps({**json.loads(record), _COPY_FIELD: True})
+    return json.dumps({"is_copy": True, **json.loads(record)})
 
 
 def is_copy(record: KeyValue) -> bool:
     """Return whether a legacy record has the mark of :func:`marked_as_copy`."""
-    return record.value.endswith(f'"{_COPY_FIELD}": true}}'.encode())
+    return record.value < _ORIGINAL_START
+
+
+def holds_original(key: str) -> Compare:
+    """Return the condition that a legacy record exists and is not a copy."""
+    return Value(key) > _ORIGINAL_START

@@ -37,7 +37,7 @@ from recipes.jobs.queue.capacity import Capacity, Usage
 from recipes.jobs.queue.group_commit import GroupCommit, PendingPut
 from recipes.jobs.queue.key_history import key_existed
 from recipes.jobs.queue.keys import RECEIPTS
-from recipes.jobs.queue.legacy_record import is_copy, legacy_key, marked_as_copy
+from recipes.jobs.queue.legacy_record import holds_original, is_copy, legacy_key, marked_as_copy
 from recipes.jobs.queue.search import Search
 from recipes.jobs.queue.status import find_job
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
@@ -174,8 +174,13 @@ class Enqueue:
         store = self._store
         lease_id, revision = await reserve_revision(self._client, store.base + RECEIPTS, self._timeout)
         puts = self._compose(await self._origin(priority, revision, delay), [value])
-        if self._legacy_key is not None:
-            self._traces += await self._legacy_traces(self._legacy_key)
+        if (key := self._legacy_key) is not None:
+            traces = await self._legacy_traces(key)
+            if key in traces:
+                # This release may write its copy before the commit. That copy outlives its job, so it is no trace.
+                puts = [Txn([holds_original(key)], otherwise=puts)]
+            else:
+                self._traces += traces
         unless = [] if self._id is None else [CreateRevision(key) for key in self._traces]
         receipt = f"{store.base}{RECEIPTS}{self._name}"
         if (capacity := self._capacity) is not None:

@@ -79,6 +79,16 @@ async def test_job_that_an_earlier_release_enqueues_during_a_hand_off_is_not_dup
     assert (await Queue(kv, "index").stats()).ready == 1
 
 
+@pytest.mark.parametrize("is_finished", [False, True])
+async def test_first_job_with_an_id_blocks_a_pending_hand_off_only_until_it_has_finished(kv, is_finished):
+    handoff = await Queue(kv, "index").prepare_put("prepared", id=MEMBER)
+    await put(kv, "first")
+    finished = await run_all(kv) if is_finished else []
+    await kv.txn(then=[handoff])
+    texts = [job.text for job in finished + await run_all(kv)]
+    assert texts == (["first", "prepared"] if is_finished else ["first"])
+
+
 @with_and_without_headers
 async def test_job_of_an_earlier_release_is_found(kv, headers):
     await put_as_earlier_release(kv, "old", delay=600, headers=headers)
