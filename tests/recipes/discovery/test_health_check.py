@@ -207,6 +207,25 @@ async def test_query_string_in_the_exception_of_a_check_is_not_shown(
     assert "hunter2" not in caplog.text
 
 
+@both_apis
+async def test_question_marks_outside_a_url_keep_the_message_and_the_traceback(
+    api: Any, svc: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    results = [True]
+
+    def check() -> bool:
+        if results:
+            return results.pop()
+        raise OSError("locked [SQL: INSERT INTO beats VALUES (?, ?)]")
+
+    registry = api.Registry(svc.client)
+    registration = registry.register("web", "a:1", check=check, check_interval=0.02, check_timeout=30, wait=False)
+    async with entered(svc), entered(registration):
+        await eventually(lambda: "health check failed" in caplog.text)
+    assert "VALUES (?, ?)]" in caplog.text
+    assert "Traceback" in caplog.text
+
+
 @pytest.mark.parametrize(
     "check",
     [
