@@ -181,6 +181,22 @@ async def test_reconnects_back_off_until_a_stream_responds() -> None:
     assert [stream.is_cancelled for stream in server.channel.streams] == [True, True, False]
 
 
+@virtual
+async def test_repeated_failure_to_open_a_stream_is_logged_once_until_a_stream_responds(caplog) -> None:
+    server = Server()
+    rejection = ClientError(Code.INVALID_ARGUMENT, "authentication failed")
+    server.channel.refusals += [UnavailableError("down"), *[rejection] * 5]
+    await server.add()
+    await server.respond_at(11)
+    assert caplog.messages == ["keepalive: down", "keepalive: authentication failed"]
+
+    caplog.clear()
+    server.channel.refusals += [rejection] * 5
+    await server.stream.fail()
+    await until(15)
+    assert caplog.messages == ["keepalive: authentication failed"]
+
+
 @pytest.mark.parametrize(
     ("members", "ttl", "suspended_at"),
     [(b"", 6, 4), (b"", 2, 1.8), (b"", 10, 5), (b"\n\0", 6, 3), (UnavailableError("down"), 6, 3)],
