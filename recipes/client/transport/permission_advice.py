@@ -24,6 +24,7 @@ class Need(NamedTuple):
 
 _NAME = "(?P<name>[^/]+)"
 _OWNER = "(?P<name>[^/@]+)@"
+_HISTORY = "@history/"
 
 _ROOTED = (
     # The recipe for a write, the recipe for a read, and how the key starts after the namespace.
@@ -48,7 +49,7 @@ _ROOTED = (
 _ANYWHERE = (
     ("config", "config", r"@(?:schema\Z|refused/)"),
     ("config-editor", "config", r"@staged\Z"),
-    ("config-editor", "", "@history/"),
+    ("config-editor", "", _HISTORY),
     ("lock", "lock", r"(?:/read|/write|/permits)?/[0-9a-f]{10,16}-[0-9a-f]{12}\Z"),
 )
 _LAYOUTS = [
@@ -68,7 +69,7 @@ def grant_command(needs: Sequence[Need]) -> str:
     """
     for need in needs:
         if command := _recipe_command(need):
-            return command
+            return " && ".join([command, *_history_commands(needs)])
     return _permission_command(needs[0])
 
 
@@ -91,6 +92,13 @@ def _recipe_command(need: Need) -> str | None:
             continue
         return kvctl_command("role grant-recipe", "ROLE", recipe, found["name"], namespace=found["namespace"])
     return None
+
+
+def _history_commands(needs: Sequence[Need]) -> list[str]:
+    """Return the commands for a read of a configuration's history, which the grant for its readers omits."""
+    if any(need.access == "write" for need in needs):
+        return []
+    return [_permission_command(need) for need in needs if need.key.endswith(_HISTORY.encode())]
 
 
 def _permission_command(need: Need) -> str:
