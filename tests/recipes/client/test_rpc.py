@@ -26,13 +26,13 @@ def unary_methods() -> dict[str, UnaryCall]:
 def test_only_methods_that_change_nothing_are_retried_after_a_lost_response() -> None:
     assert {name for name, call in unary_methods().items() if call.read_only} == {
         *("Range", "LeaseTimeToLive", "LeaseLeases", "MemberList", "Report", "Status", "Hash", "HashKV"),
-        *("AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList", "Leader", "Check", "Locate"),
+        *("AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList", "Leader", "Check", "List", "Locate"),
     }
 
 
 def test_only_methods_about_one_member_are_sent_without_a_leader() -> None:
     local = {name for name, call in unary_methods().items() if call.local}
-    assert local == {"MemberList", "Report", "Status", "Defragment", "Hash", "HashKV", "Check"}
+    assert local == {"MemberList", "Report", "Status", "Defragment", "Hash", "HashKV", "Check", "List"}
 
 
 @pytest.mark.parametrize("by_method", [False, True])
