@@ -101,6 +101,7 @@ contributing#add-a-recipe: contributing#add-a-feature
 contributing#add-a-server-flag: contributing#add-a-feature
 contributing#add-an-rpc: contributing#add-a-feature
 contributing#fuzzing: contributing#campaigns
+earlier-releases#fixed: earlier-releases#fixes-for-lost-data-and-broken-exclusion
 examples/bare-recipes#consumergroup-py: examples/index#bare-recipes
 examples/bare-recipes#cron-py: examples/index#bare-recipes
 examples/bare-recipes#discovery-py: examples/index#bare-recipes
@@ -150,6 +151,7 @@ explanation/speed#enqueue-faster: explanation/speed#where-kvserver-is-slower
 explanation/speed#import-time: explanation/speed
 explanation/speed#latency-and-idle-cost: explanation/speed
 explanation/speed#latency-at-a-fixed-load: explanation/speed
+explanation/speed#locks: explanation/speed#where-kvserver-is-slower
 explanation/speed#locks-and-queues: explanation/speed#the-five-recipes
 explanation/speed#method: explanation/speed#the-five-recipes
 explanation/speed#one-member-and-three: explanation/speed#three-members-compared-with-etcd
