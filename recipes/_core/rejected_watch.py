@@ -17,6 +17,9 @@ RETRY_SECONDS = 4.0
 DOUBLINGS_MAX = 2
 """How often the delay doubles after other rejections. A failed login costs the server a password hash."""
 
+LOGIN_REMEDY = "correct the cause, such as a deleted user or a changed password"
+"""The advice for a rejection that no grant would end."""
+
 
 class RejectedWatch:
     """Reports the problem ``watch_denied`` from a rejection until the watch has started again.
@@ -44,7 +47,7 @@ class RejectedWatch:
         if error.code == Code.PERMISSION_DENIED:
             action = f"grant read access with `{grant_command([Need('read', key, end)])}`"
         else:
-            action = "correct the cause, such as a deleted user or a changed password"
+            action = LOGIN_REMEDY
         self._earlier_rejections = self._earlier_rejections + 1 if self.problem.is_active else 0
         self.problem.report(f"{self._effect} ({error})", f"{action}, and it resumes by itself")
         return retry_seconds(error, self._earlier_rejections)

@@ -6,7 +6,9 @@ import math
 
 import pytest
 
-from recipes import CompactedError, UnavailableError
+from kvserver.errors import Code
+from recipes import ClientError, CompactedError, UnavailableError
+from recipes._base.error_classification import LOGIN_FAILED_TEXT
 from recipes.pubsub.consumer_group import committer as committer_module
 from recipes.pubsub.consumer_group import shard as shard_module
 from tests.recipes.pubsub.backlogs import message, messages
@@ -200,6 +202,17 @@ async def test_denied_read_is_a_problem_that_does_not_stop_the_shard(kv, owner, 
     else:
         await soon(shard.close())
     assert owner.problems() == []
+
+
+async def test_failed_login_is_not_blamed_on_the_role(kv, owner):
+    owner.network.fail("range", ClientError(Code.INVALID_ARGUMENT, LOGIN_FAILED_TEXT))
+    retry = owner.network.hold("range")
+    await owner.start()
+    await retry.arrival()
+    problem = kv._problems.current(0)[0].problem
+    assert LOGIN_FAILED_TEXT in problem.cause
+    assert "role" not in problem.remedy
+    assert "changed password" in problem.remedy
 
 
 @pytest.mark.parametrize("error", [UnavailableError("no server"), denied()], ids=["outage", "denied"])
