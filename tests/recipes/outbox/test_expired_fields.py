@@ -144,15 +144,21 @@ def test_complete_copy_of_a_detached_object_is_published_without_a_warning(shop,
     assert not caplog.messages
 
 
-@pytest.mark.parametrize("is_loaded_again", [False, True])
-def test_copy_of_an_expired_object_is_warned_of_with_a_fix_that_works(shop, session, caplog, is_loaded_again):
+def test_copy_of_an_object_that_is_still_expired_is_rejected_before_the_commit(shop, session):
+    item = sell(session)
+    session.commit()
+    with pytest.raises(ValueError, match=r"copy of Item .*call session.refresh\(\) on the original before you copy"):
+        shop.outbox.publish(session, "events", item.model_copy())
+    session.commit()
+    assert payloads(shop) == []
+
+
+def test_copy_of_an_expired_object_is_warned_of_with_a_fix_that_works(shop, session, caplog):
     item = sell(session)
     session.commit()
     copy = item.model_copy(update={"stock": 5})
-    if is_loaded_again:
-        session.refresh(item)
-    shop.outbox.publish(session, "events", copy)
     session.refresh(item)
+    shop.outbox.publish(session, "events", copy)
     shop.outbox.publish(session, "events", item.model_copy(update={"stock": 5}))
     session.commit()
     (warning,) = caplog.messages
