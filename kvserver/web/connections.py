@@ -63,6 +63,9 @@ class _Stream(IOStream):
             except OSError:
                 pass
         super().close(exc_info)
+        if self.error is not None:
+            # These refer to the response of a failed write, and only a rare garbage collection frees the stream.
+            self.error.__traceback__ = self.error.__context__ = None
 
     def read_bytes(self, num_bytes: int, partial: bool = False) -> Awaitable[bytes]:
         """Read a part of a body, once its request is admitted."""

@@ -2,9 +2,10 @@
 
 import asyncio
 import json
+import tracemalloc
 from base64 import b64encode
 from contextlib import asynccontextmanager
-from socket import SO_SNDBUF, SOL_SOCKET
+from socket import SHUT_WR, SO_SNDBUF, SOL_SOCKET
 
 import pytest
 from tornado.httpclient import HTTPClientError, HTTPRequest
@@ -198,6 +199,23 @@ async def test_disconnect_of_a_paused_client_releases_its_responses():
             await eventually(lambda: call.stream._rpc.counts.messages_received == 2)
         await eventually(call.was_closed.is_set)
         assert served.grpc.budget.used_bytes == 0
+
+
+async def test_response_is_freed_when_its_write_fails():
+    async with serving() as served, unread(served) as raw:
+        await raw.send(frame(TEXT, b"{}"))
+        await raw.reader.readuntil(b"}}")
+        (call,) = served.rpcs.streams
+        response = WatchResponse(cancel_reason="x" * LARGE_BYTES).SerializeToString()
+        call.stream._exchange._socket.socket.shutdown(SHUT_WR)
+        tracemalloc.start()
+        try:
+            call.stream.send(response)
+            await eventually(call.was_closed.is_set)
+            retained_bytes, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert retained_bytes < LARGE_BYTES
 
 
 async def test_pings_of_a_client_that_does_not_read_get_a_bounded_number_of_pongs():
