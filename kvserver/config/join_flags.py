@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Sequence
 
 from kvserver.config.flag_parsing import address_of, parse_url, parse_words
 from kvserver.config.options import Options
@@ -42,9 +43,16 @@ def join_url(word: str) -> str:
     return f"https://{place}"
 
 
+def _join_urls(words: Sequence[str]) -> set[str]:
+    # A comma in a password splits its address, and the error for each part would quote it.
+    if any("@" in word for word in words):
+        raise ConfigError("--join: expected HOST or HOST:PORT with commas between them; remove the user or password")
+    return {join_url(word) for word in words}
+
+
 def listen_defaults(join: str, port: int) -> dict[str, str]:
     """Return the default listen URLs by flag: TLS on all interfaces, or on loopback if the cluster is local."""
-    hosts = {address_of(join_url(word)).host for word in parse_words(join)}
+    hosts = {address_of(url).host for url in _join_urls(parse_words(join))}
     host = "127.0.0.1" if hosts <= {"127.0.0.1", "localhost"} else "[::1]" if hosts == {"::1"} else "0.0.0.0"
     return {"listen-client-urls": f"https://{host}:{port}", "listen-peer-urls": f"https://{host}:{port + 1}"}
 
@@ -64,7 +72,7 @@ def check(config: Options) -> None:
         if config.token_file or config.cluster_size:
             raise ConfigError("--token-file and --cluster-size need --join with the addresses of the machines")
         return
-    if len({join_url(word) for word in config.join}) < len(config.join):
+    if len(_join_urls(config.join)) < len(config.join):
         raise ConfigError(f"--join={','.join(config.join)} names an address twice")
     if not config.token_file:
         raise ConfigError("--join needs --token-file; create the file once with: kvserver token create > join.token")

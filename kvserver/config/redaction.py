@@ -10,7 +10,7 @@ HIDDEN = "<secret>"
 
 # A login follows a URL's scheme, or has the form user:password in an address without a scheme. A password may contain
 # any character, so the login extends to the last @ before the next URL.
-_LOGIN = re.compile(r"""(?:(?<=://)(?!/)|[^\s"'=,:/]+:(?!//))(?:(?!://)\S)+(?=@)""")
+_LOGIN = re.compile(r"""(?:(?<=://)(?!/)(?:(?!://).)+|[^\s"'=,:/]+:(?!//)(?:(?!://)\S)+)(?=@)""")
 
 
 def hide_logins(text: str) -> str:

@@ -26,7 +26,10 @@ def test_warning_about_an_unknown_variable_omits_its_value(variable):
         ("--advertise-client-urls=http://ann:hunter,2@one:1", "remove the user or password"),
         ("--advertise-client-urls=ann:hunter2@one:1", '"<secret>@one:1"'),
         ("--initial-cluster=a=http://one:1,b=http://ann:hunter,2@two:1", "a=http://one:1,b=http://<secret>@two:1"),
-        ("--join=ann:hunter2@one", "'<secret>@one'"),
+        ("--join=ann:hunter2@one", "remove the user or password"),
+        ("--join=ann:hunter,2@one", "remove the user or password"),
+        ("--initial-cluster=http://ann:hunter,2@one:1", "remove the user or password"),
+        ("--advertise-client-urls=http://ann:my hunter@one:1", '"http://<secret>@one:1"'),
         ("http://ann:hunter2@one:1", "'http://<secret>@one:1' is not a valid flag"),
     ],
 )
