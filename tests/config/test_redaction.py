@@ -3,6 +3,7 @@
 import pytest
 
 from kvserver.config import Config, UsageError
+from kvserver.config.redaction import hide_in_arguments
 from kvserver.errors import ConfigError
 
 
@@ -30,6 +31,8 @@ def test_warning_about_an_unknown_variable_omits_its_value(variable):
         ("--join=ann:hunter,2@one", "remove the user or password"),
         ("--initial-cluster=http://ann:hunter,2@one:1", "remove the user or password"),
         ("--advertise-client-urls=http://ann:my hunter@one:1", '"http://<secret>@one:1"'),
+        ("--advertise-client-urls=http://ann:hunter@a=hunter@one:1", '"http://<secret>@one:1"'),
+        ("--discovery=https://ann:hunter2@one?a=b", "https://<secret>@one?a=b"),
         ("http://ann:hunter2@one:1", "'http://<secret>@one:1' is not a valid flag"),
     ],
 )
@@ -38,6 +41,18 @@ def test_error_omits_the_password(argument, shown):
         Config.load([argument], {})
     assert shown in str(caught.value)
     assert "hunter" not in str(caught.value)
+
+
+def test_member_name_with_an_at_sign_is_not_mistaken_for_a_login():
+    argument = "--initial-cluster=etcd@1=http://one:1,etcd@2=http://two"
+    assert hide_in_arguments([argument]) == [argument]
+    with pytest.raises(ConfigError, match=f"^{argument}: expected HOST:PORT: http://two$"):
+        Config.load([argument], {})
+
+
+def test_list_of_schemes_in_an_error_is_not_mistaken_for_a_login():
+    with pytest.raises(UsageError, match="or unixs:// at the start: "):
+        Config.load(["--advertise-client-urls=ann@one:1"], {})
 
 
 def test_warning_omits_the_login_of_a_url():
