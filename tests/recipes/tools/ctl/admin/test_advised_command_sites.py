@@ -65,6 +65,7 @@ MENTIONS = {
     "variables: template",
     "model_editor: config",
     "model_editor: config publish",
+    "secret_check: config unset",
     "secret_mask: config history",
     # The parser of documents knows neither the key nor the namespace.
     "syntax: config set",
