@@ -4,9 +4,9 @@
 minutes on two cores, which go first to the tests whose failure would cost users most. It needs only Python: a test
 there fails if it starts Go, a browser or a program of genuine etcd.
 
-Most tests of the recipes have a variant on kvserver and one on etcd. ``--etcd-third`` leaves out two thirds of the
-variants on etcd, so that CI has time for the rest. It keeps the tests of guarantees, and those that ask for
-the fixture ``etcd``.
+Most tests of the recipes have a variant on kvserver and one on etcd. ``--third`` leaves out two thirds of the
+variants on etcd, and two of the three ``COSTLY_GROUPS``, so that CI has time for the rest. It keeps the tests of
+guarantees, and the others that ask for the fixture ``etcd``.
 """
 
 from __future__ import annotations
@@ -21,6 +21,13 @@ from pathlib import Path
 import pytest
 
 SUITES = ("main", "slow", "release")
+
+COSTLY_GROUPS = (
+    ("tests/docs/walkthroughs/",),
+    ("tests/examples/",),
+    ("tests/docs/guides/", "tests/bench/test_growth.py", "tests/recipes/tools/console/test_browser.py"),
+)
+"""Slow tests that check no guarantee, in groups that each cost two or three minutes of CPU time."""
 
 _SLOW_FILE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
 
@@ -45,10 +52,13 @@ def needs_etcd(item: pytest.Item) -> bool:
 
 
 def is_in_third(item: pytest.Item, third: int) -> bool:
-    """Return whether ``--etcd-third`` keeps a test. That depends on its name, but not on which other tests exist."""
-    if not is_etcd_variant(item) or item.get_closest_marker("guarantee"):
+    """Return whether ``--third`` keeps a test. That depends on its name, but not on which other tests exist."""
+    if item.get_closest_marker("guarantee") or not is_slow(item):
         return True
-    return zlib.crc32(item.nodeid.encode()) % 3 == third
+    for number, paths in enumerate(COSTLY_GROUPS):
+        if item.nodeid.startswith(paths):
+            return number == third
+    return not is_etcd_variant(item) or zlib.crc32(item.nodeid.encode()) % 3 == third
 
 
 def suite_of(item: pytest.Item) -> str:
@@ -92,7 +102,9 @@ class ForeignProgramGuard:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--suite", choices=SUITES, help="only the tests of make test, test-slow or test-release")
-    parser.addoption("--etcd-third", type=int, choices=range(3), help="only this third of the variants on etcd")
+    parser.addoption(
+        "--third", type=int, choices=range(3), help="only this third of the etcd variants and costly tests"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -111,7 +123,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    suite, third = config.getoption("suite"), config.getoption("etcd_third")
+    suite, third = config.getoption("suite"), config.getoption("third")
     selected, deselected = [], []
     for item in items:
         is_selected = suite in (None, suite_of(item)) and (third is None or is_in_third(item, third))

@@ -71,10 +71,18 @@ def test_thirds_divide_the_etcd_variants_and_keep_all_other_tests(pytester: pyte
     )
     variants = {f"test_recipe[etcd-{number}]" for number in range(12)}
     others = passed(pytester) - variants
-    thirds = [passed(pytester, f"--etcd-third={third}") for third in range(3)]
+    thirds = [passed(pytester, f"--third={third}") for third in range(3)]
     assert len(others) == 14
     assert all(others < third for third in thirds)
     assert sorted(name for third in thirds for name in third - others) == sorted(variants)
+
+
+def test_only_one_third_has_the_slow_tests_of_a_costly_group(pytester: pytest.Pytester) -> None:
+    pytester.makeini("[pytest]\nmarkers = slow")
+    source = "import pytest\ndef test_quick(): pass\n@pytest.mark.slow\ndef test_costly(): pass"
+    pytester.makepyfile(**{"tests/examples/test_costly_example": source})
+    thirds = [passed(pytester, f"--third={third}") for third in range(3)]
+    assert thirds == [{"test_quick"}, {"test_quick", "test_costly"}, {"test_quick"}]
 
 
 def test_main_suite_does_not_import_a_file_whose_tests_are_all_slow(pytester: pytest.Pytester) -> None:
