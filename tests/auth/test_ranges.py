@@ -56,6 +56,7 @@ def test_granted_key_ranges_permit_a_range_only_if_they_include_all_of_its_keys(
         # Ranges that end before they begin: etcd asks for all between.
         ([(b"a", b"z")], (b"m", b"c"), True),
         ([(b"d", b"z")], (b"m", b"c"), False),
+        ([(b"c", b"z")], (b"m", b"c"), False),
         ([(b"m", EVERY_KEY)], (b"x", b"c"), False),
         ([(b"m", EVERY_KEY)], (b"x", b"x"), True),
     ],

@@ -12,7 +12,7 @@ from kvserver.auth.store import READ, WRITE, AuthStore, Identity
 from kvserver.errors import KvError
 from kvserver.lease import Lessor
 from kvserver.mvcc.ranges import run
-from kvserver.mvcc.txn import Txn
+from kvserver.mvcc.txn import SLICE_OPERATIONS, Txn
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.auth_pb2 import Permission
 
@@ -123,3 +123,22 @@ def test_txn_permission_check_visits_each_lease_only_once(monkeypatch: pytest.Mo
     puts = [pb.RequestOp(request_put=pb.PutRequest(key=BOTH, lease=lease)) for lease in (1, 1, 3)]
     checks.txn(ann, Txn(pb.TxnRequest(success=puts[:1], failure=[pb.RequestOp(request_txn={"success": puts[1:]})])))
     assert checked == [1, 3]
+
+
+@pytest.mark.parametrize("shape", ["compares", "operations", "small txns", "one large txn"])
+def test_long_txn_is_checked_completely_and_in_full_slices(shape: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    count = 3 * SLICE_OPERATIONS
+    reads = [{"request_range": {"key": READABLE}}]
+    fields, expected = {
+        "compares": ({"compare": [{"key": READABLE}] * count}, [SLICE_OPERATIONS] * 3),
+        "operations": ({"success": reads * count}, [SLICE_OPERATIONS] * 3),
+        # Each nested txn counts as an operation too.
+        "small txns": ({"failure": [{"request_txn": {"success": reads}}] * count}, [SLICE_OPERATIONS // 2] * 6),
+        "one large txn": ({"success": [{"request_txn": {"success": reads * count}}]}, [SLICE_OPERATIONS] * 3),
+    }[shape]
+    checks, ann = new_checks()
+    slices: list[list[bytes]] = [[]]
+    monkeypatch.setattr(checks.store, "check_range", lambda who, key, end: slices[-1].append(key))
+    for _ in checks.txn_slices(ann, Txn(pb.TxnRequest(**fields))):
+        slices.append([])
+    assert [len(keys) for keys in slices if keys] == expected

@@ -211,3 +211,52 @@ def test_auth_store_restore_of_a_malformed_snapshot_raises_and_changes_nothing()
         with pytest.raises((KeyError, TypeError, ValueError, DecodeError)):
             store.restore(fields, 1.0)
         assert store.snapshot() == before
+
+
+def test_fast_checks_allow_only_what_the_cached_permissions_allow() -> None:
+    store = new_store()
+    store.enable()
+    ann, root = Identity("ann", store.revision), Identity("root", store.revision)
+    assert not store.may_read("ann", b"a/1")
+    assert not store.may_write(ann, b"a/w")
+    for who in (ann, root):
+        store.check_range(who, b"a/1", b"")
+    keys = (b"a/1", b"a/w", b"b")
+    assert [store.may_read("ann", key) for key in keys] == [True, True, False]
+    assert [store.may_write(ann, key) for key in keys] == [False, True, False]
+    assert store.may_read("root", b"b")
+    assert store.may_write(root, b"b")
+    for revision in (store.revision - 1, store.revision + 1):
+        assert not store.may_write(Identity("root", revision), b"b")
+
+
+def test_root_check_names_the_cause_and_passes_everyone_while_auth_is_disabled() -> None:
+    store = new_store()
+    callers = [None, *(Identity(name, store.revision) for name in ("nosuch", "ann", "root"))]
+
+    def outcomes() -> list[type[KvError] | None]:
+        return [refused(lambda who=who: store.check_root(who)) for who in callers]
+
+    assert outcomes() == [None] * 4
+    assert all(map(store.is_root, callers))
+    store.enable()
+    assert outcomes() == [errors.UserEmptyError, errors.UserNotFoundError, errors.PermissionDeniedError, None]
+    assert list(map(store.is_root, callers)) == [False, False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("stored", "merged"),
+    [((READ, WRITE), READWRITE), ((READWRITE, READ), READWRITE), ((READ, READ), READ), ((WRITE, WRITE), WRITE)],
+)
+def test_etcds_repeated_permissions_for_one_range_are_merged(stored: tuple[int, int], merged: int) -> None:
+    store = AuthStore(300)
+    store.load(AuthState(False, 5, [], [Role(name=b"app", keyPermission=[permission(kind, b"a") for kind in stored])]))
+    assert store.permissions("app") == [permission(merged, b"a")]
+
+
+def test_restore_of_a_new_clusters_state_disables_auth() -> None:
+    store = new_store()
+    store.enable()
+    assert not store.is_pristine
+    store.restore(None, 1.0)
+    assert store.dump() == AuthStore(300).dump() == AuthState(False, 1, [], [])
