@@ -98,6 +98,24 @@ def test_page_takes_a_few_steps_also_while_the_range_is_written_and_trimmed():
             assert max(steps(store, options) for options in (OLDEST, NEWEST, middle, window)) <= 4
 
 
+def test_index_is_rebuilt_only_if_that_is_cheaper_than_reading_the_new_records(monkeypatch):
+    store = topic(2000)
+    store.range(b"t/", b"t0", OLDEST)
+    scans = []
+    scan = mod_order._PageRead.scan
+    monkeypatch.setattr(mod_order._PageRead, "scan", lambda page: scans.append(page) or scan(page))
+    for writes, expected in ((900, 0), (1100, 1)):
+        with store.txn():
+            for number in range(writes):
+                store.put(b"other/%d" % number, b"traffic")
+        store.range(b"t/", b"t0", OLDEST)
+        assert len(scans) == expected
+    for _ in range(900):
+        store.put(b"other", b"traffic")
+    store.range(b"t/", b"t0", OLDEST)
+    assert len(scans) == 1
+
+
 def test_indexes_of_overlapping_ranges_stay_within_their_memory():
     store = topic(1000)
     for number in range(20):

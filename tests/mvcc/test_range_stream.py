@@ -103,6 +103,18 @@ def test_streamed_range_response_starts_with_a_small_chunk_then_uses_the_target_
     assert len(parts) == 13
 
 
+@pytest.mark.parametrize("chunk_bytes", [1, 60, 10_000])
+@pytest.mark.parametrize("limit", [1, 2, FIRST_KEYS - 1, FIRST_KEYS, FIRST_KEYS + 1, 25, 39, 40, 41])
+def test_limit_applies_across_chunks(limit: int, chunk_bytes: int) -> None:
+    store = filled([(place, 20) for place in range(len(KEYS))])
+    parts = chunks(store, RangeRequest(key=b"k", range_end=b"l", limit=limit), chunk_bytes=chunk_bytes)
+    response = merged(parts)
+    assert [item.key for item in response.kvs] == KEYS[:limit]
+    assert (response.count, response.more) == (len(KEYS), limit < len(KEYS))
+    assert all(merged([part]).kvs for part in parts)
+    assert len(merged(parts[:1]).kvs) <= FIRST_KEYS
+
+
 def test_range_cursor_rejects_compacted_and_future_revisions_on_creation() -> None:
     store = filled([(1, 5), (2, 5), (3, 5)])
     run(store.compact(3))
