@@ -172,6 +172,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print("The documentation is unchanged, because not every row has both servers' figures.", file=sys.stderr)
             return 1
         scope = " and ".join(f'"{pages.words(case.name)}"' for case in chosen)
+        if options.members > 1:
+            scope += f" on {options.members} members"
         pages.write(pages.Runs([report.as_json(facts, rows, options.rounds, options.seconds) | {"scope": scope}]))
     return 0 if all(row.runs["kvserver"] for row in rows) else 1
 

@@ -15,6 +15,9 @@ VALUE_BYTES = 256
 SMALL_VALUE_BYTES = 64
 KEY = b"key"
 
+BUSY_CORES = ": busy cores"
+"""Ends the name of a figure that shows how busy the servers were. It has no ratio, because it is not a speed."""
+
 TXN_OPERATIONS_MAX = 128
 FRAME_BYTES_MAX, PUT_BYTES = 16_000, 40
 """What the generator puts into one request, and about how many bytes a put has beside its value."""

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from tests.bench.case import BUSY_CORES
 from tests.bench.cases import ENCRYPTED, SIX
 from tests.bench.cluster import tables as cluster
 from tests.bench.coordination import tables as coordination
@@ -118,8 +119,9 @@ def calls(runs: Runs) -> str:
         row = runs.rows.get((1, name)) or runs.rows.get((3, name))
         in_ms = row is not None and row["unit"] == "ms"
         line = [words(name) + (" (ms)" if in_ms else "")]
+        digits = 2 if name.endswith(BUSY_CORES) else 1 if in_ms else 0
         for members in (1, 3):
-            line += [number(runs.median(name, server, members), 1 if in_ms else 0) for server in (OURS, THEIRS)]
+            line += [number(runs.median(name, server, members), digits) for server in (OURS, THEIRS)]
             line.append(number(runs.ratio(name, members), 2))
         lines.append(line)
     means = _six_means(runs)
@@ -151,6 +153,8 @@ def words(name: str) -> str:
     >>> words("put 1x1"), words("range 100x1"), words("txn (compare, put) 10x100")
     ('put, 1 client', 'range, 100 connections', 'txn (compare, put), 10 connections x 100 calls')
     """
+    if name.endswith(BUSY_CORES):
+        return words(name.removesuffix(BUSY_CORES)) + BUSY_CORES
     found = re.fullmatch(r"(.*) (\d+)x(\d+)", name)
     if found is None or "streams" in name:
         return name

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from tests.bench.case import BUSY_CORES
 from tests.bench.markdown import cells, table
 
 Places = dict[str, str]
@@ -14,10 +15,14 @@ Places = dict[str, str]
 MACHINES = {
     "calls": "machine",
     "cluster": "cluster-machine",
+    "cluster-secured": "cluster-machine",
     "coordination": "coordination-machine",
     "peers": "peer-machine",
 }
 """The description of the run that each quoted table is from."""
+
+_CLUSTER_COLUMNS = {"cluster": 3, "cluster-secured": 2}
+"""The quoted columns: the route through a follower, and the figures with TLS and a role."""
 
 ETCD = "etcd"
 NATS = "NATS JetStream"
@@ -44,6 +49,7 @@ class Figures(NamedTuple):
 
 PUTS = Quote("puts from 100 connections", "calls", "put to every member, 100 connections")
 LOCK = Quote("lock and release", "cluster", "lock and release")
+SECURED_LOCK = Quote("lock and release, with TLS and users", "cluster-secured", "lock and release, through a follower")
 SETTING = Quote("hot reload, with a single put", "cluster", "a setting to its reader")
 DISCOVERY = Quote("a new instance to its reader", "coordination", "discovery: new instance to reader", ZOOKEEPER)
 ELECTION = Quote("handovers of leadership", "coordination", "election: handovers", ZOOKEEPER)
@@ -51,10 +57,11 @@ PUBLISH = Quote("messages from one publisher", "coordination", "pub/sub: one pub
 GROUP = Quote("a consumer group's backlog of 10,000", "coordination", "pub/sub: group, backlog of 10,000", NATS)
 TASKS = Quote("empty tasks on two workers", "peers", "empty tasks, two workers", "Dramatiq, tuned")
 
-HEADLINES = (PUTS, LOCK, SETTING, DISCOVERY, ELECTION, PUBLISH, GROUP, TASKS)
+HEADLINES = (PUTS, LOCK, SECURED_LOCK, SETTING, DISCOVERY, ELECTION, PUBLISH, GROUP, TASKS)
 
 THREE_MEMBERS = (
     PUTS,
+    Quote("cores that those puts kept busy", "calls", PUTS.row + BUSY_CORES),
     Quote("reads from 100 connections", "calls", "range, 100 connections"),
     LOCK,
     Quote("campaign and resign", "cluster", "campaign and resign"),
@@ -91,9 +98,10 @@ def _figures(quote: Quote, places: Places) -> Figures | None:
             continue
         if quote.table == "calls":
             ours, theirs, ratio = line[-3:]  # the columns of three members
-            return Figures("3", _with_unit(ours), _with_unit(theirs), ratio) if ratio else None
-        if quote.table == "cluster":
-            ratio, ours, theirs = re.findall(r"[\d.]+", line[-1])  # the route through a follower
+            unit = "" if quote.row.endswith(BUSY_CORES) else "/s"
+            return Figures("3", ours + unit, theirs + unit, ratio) if ours else None
+        if quote.table in _CLUSTER_COLUMNS:
+            ratio, ours, theirs = re.findall(r"[\d.]+", line[_CLUSTER_COLUMNS[quote.table]])
             return Figures("3", f"{ours} ms", f"{theirs} ms", ratio)
         _, peer, ours, theirs, ratio = line[:5]
         if re.sub(r", (push|pull).*", "", peer) == quote.peer:  # either kind of consumer may have been the faster
@@ -104,7 +112,8 @@ def _figures(quote: Quote, places: Places) -> Figures | None:
 def _version(quote: Quote, places: Places) -> str:
     """Return the version that a row was last measured with."""
     whole_run, *later_runs = places[MACHINES[quote.table]].split("\n\n")
-    runs = [whole_run, *(run for run in later_runs if f'"{quote.row}"' in run)]
+    load = quote.row.removesuffix(BUSY_CORES)
+    runs = [whole_run, *(run for run in later_runs if f'"{load}"' in run)]
     versions: list[str] = re.findall(r"kvserver\s+(\S+)\s+on\s+Python", runs[-1])
     return versions[0]
 
@@ -124,22 +133,22 @@ def _measured(quotes: Sequence[Quote], places: Places) -> Iterator[dict[str, str
             }
 
 
-def _headlines(places: Places) -> Places:
-    """Return the README's table. It shows one version, so it is left out until all its rows are of the same one."""
-    lines = list(_measured(HEADLINES, places))
-    versions = {line["version"] for line in lines}
-    if len(versions) != 1:
-        return {}
-    head = ("workload", "members", "kvserver", "compared with", "ratio")
-    figures = table(head, [[line[column] for column in head] for line in lines])
-    return {"headlines": f"{figures}\n\nThese figures are from version {versions.pop()}."}
-
-
 def summaries(places: Places) -> Places:
-    """Return the summaries by the name of their marker. A row that has not been measured is left out."""
+    """Return the summaries by the name of their marker.
 
-    def summary(quotes: Sequence[Quote]) -> str:
-        head = ("workload", "kvserver", "compared with", "its result", "ratio", "version")
-        return table(head, [[line[column] for column in head] for line in _measured(quotes, places)])
-
-    return {**_headlines(places), "three-members": summary(THREE_MEMBERS), "one-member": summary(ONE_MEMBER)}
+    A row that has not been measured is left out. So is a whole summary, until all its rows are of one version.
+    """
+    with_peers = ("workload", "kvserver", "compared with", "its result", "ratio")
+    wanted = {
+        "headlines": (HEADLINES, ("workload", "members", "kvserver", "compared with", "ratio")),
+        "three-members": (THREE_MEMBERS, with_peers),
+        "one-member": (ONE_MEMBER, with_peers),
+    }
+    found = {}
+    for name, (quotes, head) in wanted.items():
+        lines = list(_measured(quotes, places))
+        versions = {line["version"] for line in lines}
+        if len(versions) == 1:
+            figures = table(head, [[line[column] for column in head] for line in lines])
+            found[name] = f"{figures}\n\nThese figures are from version {versions.pop()}."
+    return found

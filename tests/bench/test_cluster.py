@@ -26,26 +26,30 @@ def test_every_load_completes_its_operations(tmp_path: Path, new_cluster: type[B
             assert measure(load, server, server.url, server.url, seconds=0) > 0
 
 
-def test_results_show_each_route_and_the_manual_quotes_the_follower_with_its_version() -> None:
+def test_results_show_each_route_and_the_manual_quotes_the_follower() -> None:
     places = pages.updated({}, pages.Runs([run_of(EVERYTHING), run_of(CLUSTER, 3)]))
     secured = {"kvserver-secured": [0.005], "etcd-secured": [0.002]}
     by_route = {
         route.name: {"kvserver": [0.0001, seconds, 9], "etcd": [0.002]} | secured
         for route, seconds in zip(ROUTES, (0.001, 0.002, 0.004), strict=True)
     }
-    run = {"environment": FACTS | {"kvserver": "2.0"}, "rounds": 3, "cluster": {"lock and release": by_route}}
+    run = {"environment": FACTS, "rounds": 3, "cluster": {"lock and release": by_route}}
     busy = {"kvserver-secured": [0.7], "etcd-secured": [0.9]}
     run["cores"] = {"lock and release": dict.fromkeys(by_route, busy)}
     places = pages.updated(places, pages.Runs([run]))
     assert places["three-members"].splitlines()[2:] == [
-        "| puts from 100 connections | 3/s | etcd | 2/s | 1.50 | 1.0 |",
-        "| reads from 100 connections | 3/s | etcd | 2/s | 1.50 | 1.0 |",
-        "| lock and release | 4.00 ms | etcd | 2.00 ms | 0.50 | 2.0 |",
+        "| puts from 100 connections | 3/s | etcd | 2/s | 1.50 |",
+        "| cores that those puts kept busy | 3.00 | etcd | 2.00 | |",
+        "| reads from 100 connections | 3/s | etcd | 2/s | 1.50 |",
+        "| lock and release | 4.00 ms | etcd | 2.00 ms | 0.50 |",
+        "",
+        "These figures are from version 1.0.",
     ]
+    assert "| lock and release, with TLS and users | 3 | 5.00 ms | etcd | 0.40 |" in places["headlines"]
     row = "| lock and release | **2.00** (1.00, 2.00) | **1.00** (2.00, 2.00) | **0.50** (4.00, 2.00) |"
     assert row in places["cluster"]
     assert places["cluster-secured"].splitlines()[2:] == [
         "| lock and release, through the leader | **1.00** (2.00, 2.00) | **0.40** (5.00, 2.00) | -60 % | 0.70, 0.90 |",
         "| lock and release, through a follower | **0.50** (4.00, 2.00) | **0.40** (5.00, 2.00) | -20 % | 0.70, 0.90 |",
     ]
-    assert "kvserver 2.0" in places["cluster-machine"]
+    assert "kvserver 1.0" in places["cluster-machine"]

@@ -73,7 +73,7 @@ def test_delayed_rows_show_the_longest_wait_of_any_round_and_the_measured_round_
     ]
     assert found["delayed"] == [f"| pub/sub: one publisher, with delay | Redis Streams | 100 | 200 | 0.50 | {cores}"]
     assert found["relay"] == ["| through the relay | 2.30 ms |"]
-    assert found["one-member"] == []
+    assert "one-member" not in found
 
 
 @pytest.fixture

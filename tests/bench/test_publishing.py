@@ -41,15 +41,15 @@ def test_a_run_on_three_members_keeps_the_figures_of_one_member() -> None:
     assert after["recipes"] == before["recipes"].replace("| 33 |", "| 44 |")
 
 
-def test_the_manual_omits_a_row_until_it_is_measured_and_names_each_rows_version() -> None:
+def test_the_manual_omits_a_row_until_it_is_measured() -> None:
     results = {"kvserver": {"": [[500, 1, 1]]}, "ZooKeeper": {"": [[250, 1, 1]]}}
     row = {"is_latency": True, "results": results}
     places = write({}, "1.0", coordination={"hot reload: validation and history": row})
-    validated = "| hot reload, with validation and history | 2.00 ms | ZooKeeper | 4.00 ms | 2.00 | 1.0 |"
-    assert places["one-member"].splitlines()[2:] == [validated]
-    places = write(places, "2.0", coordination={"hot reload: plain put": row}, scope='"hot reload: plain put"')
-    plain = "| hot reload, with a single put | 2.00 ms | ZooKeeper | 4.00 ms | 2.00 | 2.0 |"
-    assert places["one-member"].splitlines()[2:] == [plain, validated]
+    validated = "| hot reload, with validation and history | 2.00 ms | ZooKeeper | 4.00 ms | 2.00 |"
+    assert places["one-member"].splitlines()[2:-2] == [validated]
+    places = write(places, "1.0", coordination={"hot reload: plain put": row}, scope='"hot reload: plain put"')
+    plain = "| hot reload, with a single put | 2.00 ms | ZooKeeper | 4.00 ms | 2.00 |"
+    assert places["one-member"].splitlines()[2:-2] == [plain, validated]
 
 
 def test_the_readme_and_the_manual_quote_the_recorded_results() -> None:
@@ -59,21 +59,24 @@ def test_the_readme_and_the_manual_quote_the_recorded_results() -> None:
     assert all(f"| {quote.label} |" in places["headlines"] for quote in summaries.HEADLINES)
 
 
-def test_the_readme_changes_only_when_all_its_rows_are_of_one_version() -> None:
+@pytest.mark.parametrize("name", ["headlines", "one-member"])
+def test_a_summary_changes_only_when_all_its_rows_are_of_one_version(name: str) -> None:
     row = {"is_latency": True, "results": {"kvserver": {"": [[500, 1, 1]]}, "ZooKeeper": {"": [[250, 1, 1]]}}}
     first, second = summaries.DISCOVERY.row, summaries.ELECTION.row
     places = write({}, "1.0", coordination={first: row, second: row})
-    assert places["headlines"].count("1.0") == 1
+    assert places[name].count("1.0") == 1
     places = write(places, "2.0", coordination={first: row}, scope=f'"{first}"')
-    assert "headlines" not in places
+    assert name not in places
     places = write(places, "2.0", coordination={second: row}, scope=f'"{second}"')
-    assert places["headlines"].endswith("These figures are from version 2.0.")
+    assert places[name].endswith("These figures are from version 2.0.")
 
 
-def test_a_run_of_one_server_load_changes_only_its_row() -> None:
+def test_a_run_of_one_server_load_changes_only_its_rows() -> None:
     puts = tuple(case for case in CLUSTER if pages.words(case.name) == summaries.PUTS.row)
     before = pages.present_places()
     after = pages.updated(before, pages.Runs([run_of(puts, 3) | {"scope": f'"{summaries.PUTS.row}"'}]))
     lines = zip(before["calls"].splitlines(), after["calls"].splitlines(), strict=True)
-    assert [new for old, new in lines if new != old] == [f"| {summaries.PUTS.row} | | | | 3 | 2 | 1.50 |"]
-    assert f"| {summaries.PUTS.label} | 3/s | etcd | 2/s | 1.50 | 1.0 |" in after["three-members"]
+    assert [new for old, new in lines if new != old] == [
+        f"| {summaries.PUTS.row} | | | | 3 | 2 | 1.50 |",
+        f"| {summaries.PUTS.row}: busy cores | | | | 3.00 | 2.00 | |",
+    ]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from kvserver.proto import rpc_pb2
 from tests.bench import load
-from tests.bench.case import KEY, PUT, RANGE, Case, Metric, Settings, put_body
+from tests.bench.case import BUSY_CORES, KEY, PUT, RANGE, Case, Metric, Settings, put_body
 from tests.bench.servers import PLAIN, TLS, BenchServer
 
 
@@ -107,7 +108,7 @@ class EveryMember(Case):
     def __init__(self, shape: tuple[int, int]) -> None:
         self._connections, self._streams = shape
         self.name = f"put to every member {self._connections}x{self._streams}"
-        self.metrics = (Metric(self.name),)
+        self.metrics = (Metric(self.name), Metric(self.name + BUSY_CORES, " cores", digits=2))
 
     def _command(self, url: str, settings: Settings, body: str) -> list[str]:
         return load.h2load_command(
@@ -123,13 +124,15 @@ class EveryMember(Case):
         body = settings.directory / "put.bin"
         body.write_bytes(load.grpc_body(put_body()))
         before = server.revision()
+        began, cpu_before = time.monotonic(), sum(map(load.cpu_seconds, server.pids))
         with ThreadPoolExecutor(len(server.urls)) as threads:
             commands = [self._command(url, settings, str(body)) for url in server.urls]
             runs = list(threads.map(load.h2load, commands))
+        cores = (sum(map(load.cpu_seconds, server.pids)) - cpu_before) / (time.monotonic() - began)
         written, requests = server.revision() - before, sum(count for _, count in runs)
         if written < requests:
             raise load.LoadError(f"{self.name}: {requests} requests succeeded, but {written} were carried out")
-        return {self.name: sum(rate for rate, _ in runs)}
+        return {self.name: sum(rate for rate, _ in runs), self.name + BUSY_CORES: cores}
 
 
 class Wrk(Case):

@@ -114,7 +114,7 @@ PLATFORMS = [_MAIN_SUITE, *_SLOW_SUITES, *_OTHER_PLATFORMS]
 _BENCHMARKS = [
     Step(f"bench-{name}", "Figures for the README", f"{command} --rounds 3 --write", needs=needs, prints_result=False)
     for name, command, needs in [
-        ("puts", "python -m tests.bench --members 3 --only 'put to every member 100x1'", ("go", "h2load")),
+        ("puts", "python -m tests.bench --members 3 --only 'range 100x1,every member 100x1'", ("go", "h2load")),
         ("cluster", "python -m tests.bench.cluster", ("go",)),
         ("peers", "python -m tests.bench.peers", ("history", "redis-server")),
         ("coordination", "python -m tests.bench.coordination", ("redis-server", "nats-server", "java", "zookeeper")),

@@ -97,3 +97,32 @@ async def test_work_pool_submit_with_a_lost_response_is_not_duplicated_after_com
     else:
         await work.submit("to ada")
     assert await take_all(work.queue) == []
+
+
+@pytest.mark.parametrize("name", [None, "order-7"])
+async def test_put_with_a_lost_response_finds_its_waiting_item_after_a_compaction(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, name: str | None
+) -> None:
+    queue = Queue(kv, "mail")
+
+    async def meanwhile(deliver: Deliver) -> None:
+        await deliver()
+        await kv.put("other", "")
+        await compact(kv)
+
+    lose_response(monkeypatch, b"to ada", meanwhile)
+    await queue.put("to ada", id=name)
+    assert await take_all(queue) == ["to ada"]
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_put_warns_only_if_its_id_belongs_to_another_payload(
+    kv: Client, caplog: pytest.LogCaptureFixture, is_busy: bool
+) -> None:
+    queue = Queue(kv, "mail")
+    for value, warnings in (("to ada", 0), ("to ada", 0), ("to bob", 1)):
+        await queue.put(value, id="order-7")
+        assert caplog.text.count("belongs to a stored item with a different payload") == warnings
+        if is_busy:
+            await kv.put("other", "")
+    assert await take_all(queue) == ["to ada"]

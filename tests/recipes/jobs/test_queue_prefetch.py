@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
-from kvserver.errors import Code
-from recipes import Client, Job, OutcomeUnknownError, Queue, Session, Work
+from kvserver.errors import Code, TooManyOperationsError
+from kvserver.proto.rpc_pb2 import TxnRequest
+from recipes import Client, ClientError, Job, OutcomeUnknownError, Queue, Session, Work
 from recipes._core.handlers.prefetch_policy import JOBS_MAX
 from recipes.client.transport.channel import Channel
 from recipes.jobs.queue.claims import Claimer
@@ -21,6 +22,7 @@ from recipes.testing import expire_session
 from tests.recipes.jobs.test_crash_isolation import crash
 from tests.recipes.jobs.test_queue_load import Meter, fill, meter, working
 from tests.recipes.leases import revoke_unannounced
+from tests.support.interceptor import Request, intercept
 from tests.support.waiting import eventually
 
 __all__ = ["meter"]
@@ -385,3 +387,24 @@ async def test_released_job_does_not_count_as_crashed(kv: Client, headers: dict[
         assert not (await jobs.claim(timeout=SECONDS))._suspicion
     async with queue.consumer() as jobs:  # the first one left the job unsettled
         assert (await jobs.claim(timeout=SECONDS))._suspicion
+
+
+async def test_worker_claims_one_item_at_a_time_if_the_server_rejects_larger_txns(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue = Queue(kv, "mail")
+    ids = await queue.put_many(["x"] * 20)
+
+    def claims_in(txn: TxnRequest) -> set[bytes]:
+        operations = (*txn.success, *txn.failure)
+        own = {one.request_put.key for one in operations if b"/claims/" in one.request_put.key}
+        return own.union(*(claims_in(one.request_txn) for one in operations))
+
+    async def limit(request: Request) -> bytes:
+        if request.name == "Txn" and len(claims_in(TxnRequest.FromString(request.message))) > 1:
+            raise ClientError(Code.INVALID_ARGUMENT, TooManyOperationsError.message)
+        return await request.send()
+
+    intercept(monkeypatch, kv, limit)
+    async with working([queue], concurrency=4) as following:
+        assert sorted(job.id for job in await following(len(ids))) == ids

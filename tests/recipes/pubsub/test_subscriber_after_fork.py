@@ -39,6 +39,11 @@ async def child(topic, subscriber, group, partitioner, partition):
             assert "before the fork" in str(error)
         else:
             raise AssertionError(f"{inherited} went on")
+    try:
+        async with subscriber:
+            raise AssertionError("the child has entered the parent's subscription")
+    except ForkedError as error:
+        assert "before the fork" in str(error)
     assert partition.lost.is_set()
     async with asyncio.timeout(30):
         await partition.release()

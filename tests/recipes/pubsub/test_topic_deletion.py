@@ -6,8 +6,10 @@ import asyncio
 
 import pytest
 
-from recipes import Client, InUseError, Message, Partitioner, Queue, Topic
+from kvserver.errors import Code
+from recipes import Client, ClientError, InUseError, Message, Partitioner, Queue, Topic
 from tests.recipes.conftest import Connect
+from tests.support.interceptor import Request, intercept
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
@@ -72,6 +74,29 @@ async def test_topic_delete_removes_more_groups_than_fit_in_one_txn(kv: Client) 
     stored = await keys(kv)
     assert len(stored) >= 262
     assert await Topic(kv, "orders").delete() == len(stored)
+    assert not await keys(kv)
+
+
+async def test_interrupted_topic_delete_keeps_the_messages_and_can_be_repeated(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.pubsub.topic.DELETED_GROUPS", 1)
+    topic = Topic(kv, "orders")
+    for group in ("audit", "billing"):
+        await (await topic.consume(group, shards=1).open()).close()
+    await topic.publish("kept")
+
+    async def fail_second_group(request: Request) -> bytes:
+        if b"on_dead_letter.orders@billing" in request.message:
+            raise ClientError(Code.INTERNAL, "interrupted")
+        return await request.send()
+
+    with monkeypatch.context() as patch:
+        intercept(patch, kv, fail_second_group)
+        with pytest.raises(ClientError, match="interrupted"):
+            await topic.delete()
+    assert [message.text for message in await topic.messages()] == ["kept"]
+    await topic.delete()
     assert not await keys(kv)
 
 

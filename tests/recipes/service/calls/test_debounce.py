@@ -60,6 +60,20 @@ async def test_repeating_a_debounced_enqueue_can_move_its_job_earlier_but_never_
         assert (await jobs.claim()).json() == {"version": 2}
 
 
+@pytest.mark.parametrize(
+    ("second", "priority", "delay"),
+    [({"delay": 7200, "priority": 1}, 1, 3600), ({"delay": 1800, "priority": 200}, 100, 1800)],
+    ids=["later but more urgent", "earlier but less urgent"],
+)
+async def test_waiting_debounced_job_gets_the_earlier_time_and_the_higher_priority(kv, task, second, priority, delay):
+    job_id = await task.options(debounce="7", delay=3600).enqueue(1)
+    await task.options(debounce="7", **second).enqueue(2)
+    store = Queue(kv, "index")._store
+    job = await debounce.find_job(store, job_id)
+    assert job.to_item().priority == priority
+    assert job.due_ms == pytest.approx(await store.due_ms(delay), abs=300_000)
+
+
 async def test_concurrent_debounced_calls_share_one_job(task):
     debounced = task.options(debounce="7", delay=3600)
     ids = await asyncio.gather(*map(debounced.enqueue, range(20)))
