@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from pathlib import Path
 from random import Random
 
 import pytest
 
-from kvserver.storage import CorruptionError, Wal
+from kvserver.storage import CorruptionError, OsFileSystem, Wal
 from kvserver.storage.errors import IncompleteDataError
 from kvserver.storage.wal import segment_path
 from kvserver.storage.wal_format import HEADER_BYTES
@@ -154,3 +156,12 @@ def test_recovery_of_an_intact_log_leaves_every_byte_as_it_was():
     fs = damaged()
     read(fs)
     assert fs.image().files[FIRST] == log_image().files[FIRST]
+
+
+def test_log_without_records_is_recovered_on_a_real_file_system(tmp_path):
+    Wal.create(OsFileSystem(), str(tmp_path), b"metadata", TINY).close()
+    segment = Path(segment_path(str(tmp_path), 1))
+    before = segment.read_bytes()
+    with closing(Wal.open(OsFileSystem(), str(tmp_path), TINY)) as wal:
+        assert list(wal.replay()) == []
+    assert segment.read_bytes() == before
