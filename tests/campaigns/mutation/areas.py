@@ -49,8 +49,10 @@ AREAS = {
         ("tests/recipes/pubsub/",),
     ),
     "topics": Area(_in("recipes/pubsub", "topic subscriber trimmer"), ("tests/recipes/pubsub/",)),
-    "queue": Area(("recipes/jobs/queue/*",), ("tests/recipes/jobs/",)),
-    "cron": Area(("recipes/jobs/cron/*",), ("tests/recipes/jobs/",)),
+    "queue": Area(
+        ("recipes/jobs/queue/*",), _in("tests/recipes", "jobs/ service/calls/ tools/ctl/admin/test_queue_jobs.py")
+    ),
+    "cron": Area(("recipes/jobs/cron/*",), _in("tests/recipes", "jobs/ tools/ctl/admin/test_cron.py")),
     "schedules": Area(("recipes/jobs/schedules/*",), _in("tests/recipes", "jobs/ service/test_task_schedules.py")),
     "settings": Area(
         _in("recipes/config", "reading/* reloader json_schema/bases json_schema/field_type"), ("tests/recipes/config/",)

@@ -99,6 +99,22 @@ async def test_work_pool_submit_with_a_lost_response_is_not_duplicated_after_com
     assert await take_all(work.queue) == []
 
 
+async def test_submit_with_an_id_and_a_lost_response_finds_its_result_after_a_compaction(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    work = Work(kv, "mail")
+
+    async def meanwhile(deliver: Deliver) -> None:
+        await deliver()
+        async with work.worker() as jobs:
+            await (await jobs.next(timeout=SECONDS)).ack()
+        await compact(kv)
+
+    lose_response(monkeypatch, b"to ada", meanwhile)
+    await work.submit("to ada", id="order-7")
+    assert await take_all(work.queue) == []
+
+
 @pytest.mark.parametrize("name", [None, "order-7"])
 async def test_put_with_a_lost_response_finds_its_waiting_item_after_a_compaction(
     kv: Client, monkeypatch: pytest.MonkeyPatch, name: str | None

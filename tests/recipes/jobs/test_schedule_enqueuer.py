@@ -170,7 +170,9 @@ async def test_records_are_checked_at_the_start_hourly_and_when_a_trusted_clock_
 
 async def test_clock_check_passes_records_that_it_cannot_evaluate(kv, store):
     records = {
-        "a": ScheduleRecord(Definition(1, "UTC", "{}"), datetime.min.replace(tzinfo=UTC)).encode(),
+        "a": ScheduleRecord(
+            Definition("0 3 * * *", "UTC", "{}"), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+        ).encode(),
         "b": "written by another program",
         "c": ScheduleRecord(DEFINITION, LONG_AGO.replace(year=2040)).encode(),
     }
