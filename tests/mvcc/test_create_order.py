@@ -100,3 +100,16 @@ def test_cache_of_ranges_sorted_by_create_revision_evicts_the_least_recently_rea
     for name in (b"a", b"b", b"a", b"c"):
         store.range(name + b"/", name + b"0", NEWEST)
     assert [store.estimate(name + b"/", name + b"0", NEWEST) for name in (b"a", b"b", b"c")] == [2, 1000, 2]
+
+
+def test_cache_is_charged_for_what_it_holds_after_a_queue_is_read_again_or_changes() -> None:
+    store = Store()
+    for number in range(1000):
+        store.put(b"%03d" % number, b"")
+    for options in (NEWEST, NEWEST._replace(limit=256), NEWEST):
+        store.range(b"0", b"\0", options)
+        store.delete(key_of(store.range(b"0", b"\0", NEWEST).kvs[0]))
+        store.range(b"0", b"\0", NEWEST)
+        fresh = Store.restore(store.snapshot())
+        fresh.range(b"0", b"\0", NEWEST)
+        assert store._create_order._size_bytes == fresh._create_order._size_bytes > 0

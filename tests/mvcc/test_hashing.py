@@ -77,3 +77,21 @@ def test_incremental_store_hash_ignores_writes_made_after_it_started(monkeypatch
     except StopIteration as stop:
         assert stop.value == wanted  # noqa: PT017
     assert steps >= 3
+
+
+@pytest.mark.parametrize("keys_left", [0, 1, 2])
+def test_hash_of_a_revision_depends_neither_on_later_writes_nor_on_the_size_of_a_step(
+    keys_left: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = Store()
+    for key in (b"a", b"b", b"c"):
+        store.put(key, b"v")
+    run(store.compact(store.revision))
+    for key in (b"a", b"b", b"c")[keys_left:]:
+        store.delete(key)
+    revision = store.revision
+    expected = store.hash_kv()
+    store.put(b"later", b"v")
+    assert store.hash_kv(revision) == expected
+    monkeypatch.setattr(hashing, "SLICE_RECORDS", 2)
+    assert store.hash_kv(revision) == expected

@@ -116,6 +116,13 @@ def test_index_is_rebuilt_only_if_that_is_cheaper_than_reading_the_new_records(m
     assert len(scans) == 1
 
 
+@pytest.mark.parametrize("target", [RangeRequest.MOD, RangeRequest.KEY])
+def test_filtered_read_without_a_limit_returns_every_match(target):
+    store = topic(1000)
+    result = store.range(b"t/", b"t0", RangeOptions(sort_target=target, min_mod_revision=store.revision - 19))
+    assert (len(result.kvs), result.count, result.more) == (10, 1000, False)
+
+
 def test_indexes_of_overlapping_ranges_stay_within_their_memory():
     store = topic(1000)
     for number in range(20):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from array import array
 
@@ -128,3 +129,53 @@ def test_revision_log_removes_a_bounded_number_of_records_per_step_despite_long_
         assert len(dead) % 5 == 0, "a txn's entry is made anew once"
     assert left == [40, 30, 20, 10, 0]
     assert log.get(5) is None
+
+
+def loaded(revisions: list[int]) -> RevisionLog:
+    log = RevisionLog(2)
+    log.load(array("q", revisions), [record(revision) for revision in revisions])
+    return log
+
+
+LAYOUTS = {
+    "dense": list(range(2, 19)),
+    "sparse": list(range(3, 60, 3)),
+    "mixed": [*range(2, 10), *range(20, 36, 2), 50],
+    "one entry": [7],
+}
+
+
+@pytest.mark.parametrize("revisions", LAYOUTS.values(), ids=LAYOUTS)
+def test_fraction_of_the_log_counts_entries_and_not_revisions(revisions: list[int]) -> None:
+    log = loaded(revisions)
+    for start in range(revisions[-1] + 2):
+        later = [revision for revision in revisions if revision > start]
+        for fraction in (0, 0.01, 0.5, 0.75, 1):
+            assert log.revision_after(start, fraction) == [start, *later][math.ceil(len(later) * fraction)]
+
+
+@pytest.mark.parametrize("revisions", LAYOUTS.values(), ids=LAYOUTS)
+def test_last_loaded_entry_can_be_taken_back_and_replaced(revisions: list[int]) -> None:
+    log, last = loaded(revisions), revisions[-1]
+    assert log.pop_last() == (record(last),)
+    assert (log.next_revision, log.get(last)) == (last, None)
+    assert [revision for revision, _ in log.items(0, 100)] == revisions[:-1]
+    both = record(last), record(last, b"other")
+    log.load(array("q", [last]), [both])
+    assert list(log.items(0, 100)) == [*((revision, record(revision)) for revision in revisions[:-1]), (last, both)]
+    assert log.firsts == [chunk.first for chunk in log.chunks]
+
+
+def test_view_holds_only_the_chunks_of_its_revisions() -> None:
+    log = filled(30)
+    for start, end, firsts in ((0, 3, [2]), (9, 10, [2]), (10, 18, [10]), (17, 19, [10, 18]), (31, 99, [26])):
+        assert [chunk.first for chunk in log.view(start, end)] == firsts
+
+
+@pytest.mark.parametrize(("left", "chunks"), [(2, 1), (3, 2)])
+def test_neighbouring_chunks_are_merged_only_if_they_fill_at_most_half_of_one(left: int, chunks: int) -> None:
+    log = filled(16)
+    remove(log, list(log.items(12, 18)))
+    remove(log, list(log.items(2 + left, 10)))
+    assert len(log.chunks) - 1 == chunks
+    assert [revision for revision, _ in log.items(0, 100)] == [*range(2, 2 + left), 10, 11]

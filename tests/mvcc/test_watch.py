@@ -434,3 +434,52 @@ def test_watch_from_the_past_needs_catching_up_only_if_its_keys_have_changed(cha
     while watchable.sync_unsynced():
         pass
     assert sink.revisions(watch_id) == ([start, store.revision] if change else [store.revision])
+
+
+def test_old_watch_gets_the_records_that_follow_a_gap_in_a_txn(world: World) -> None:
+    with world.store.txn():
+        world.put(b"a", b"b")
+    world.put(b"a")
+    # A log that was restored from a backup can lack a txn's first records.
+    world.store.log.seal()
+    world.store.log.replace(2, (None, world.store.get(b"b")))
+    world.settle()
+    world.stream.watch(b"a", b"\0", 2)
+    world.settle()
+    assert [event.kv.key for event in world.sink.events(0)] == [b"b", b"a"]
+
+
+def test_watcher_that_misses_only_the_last_revision_is_not_served_until_its_stream_resumes(world: World) -> None:
+    world.put(b"k")
+    world.settle()
+    world.sink.full = True
+    world.stream.watch(b"k", start_revision=world.store.revision)
+    world.settle()
+    assert (world.sink.refused, world.watchable.unsynced_count, world.watchable.has_work) == (1, 1, False)
+    world.sink.full = False
+    world.stream.resume()
+    world.settle()
+    assert world.sink.revisions(0) == [2]
+
+
+@pytest.mark.parametrize("cause", ["write", "old watch", "compaction"])
+def test_store_reports_work_until_it_is_settled(world: World, cause: str) -> None:
+    world.stream.watch(b"k")
+    world.put(b"k", b"k")
+    world.settle()
+    assert not world.watchable.has_work
+    if cause == "write":
+        world.put(b"k")
+    elif cause == "old watch":
+        world.stream.watch(b"k", start_revision=2)
+    else:
+        run(world.store.compact(3))
+    assert world.watchable.has_work
+    world.settle()
+    assert not world.watchable.has_work
+
+
+def test_watchers_at_the_same_revision_share_one_list_of_events() -> None:
+    batch = events.EventBatch([2, 3, 4], [b"two", b"three", b"four"], 12)
+    assert batch.since(3) is batch.since(3) == [b"threefour"]
+    assert batch.since(4) == [b"four"]
