@@ -8,12 +8,14 @@ from __future__ import annotations
 import sys
 from contextlib import contextmanager
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
-from kvserver.mvcc import Store, WatchableStore
+from kvserver.mvcc import Store, WatchableStore, compaction
 from kvserver.mvcc import watch as watch_module
 from kvserver.mvcc.ranges import run
+from kvserver.mvcc.records import key_of
 from kvserver.mvcc.requests import apply_delete_range_slices, apply_range_slices
 from kvserver.mvcc.response_size import response_size_slices
 from kvserver.mvcc.txn import Txn
@@ -205,3 +207,11 @@ def test_more_data_takes_more_steps_and_not_longer_ones(name, monkeypatch):
     assert 2 * len(small) <= len(large) <= 1.5 * FACTOR * len(small)
     # Each step costs an iteration of the event loop, so it must be worth one.
     assert len(large) <= FACTOR * SMALL / 3
+
+
+@pytest.mark.parametrize("per_txn", [1, 2, 4])
+def test_step_of_a_compaction_visits_the_same_number_of_records_in_txns_of_any_size(per_txn, monkeypatch):
+    visit = Mock(side_effect=key_of)
+    monkeypatch.setattr(compaction, "key_of", visit)
+    visited = [visit.call_count for _ in compact(2 * compaction.SLICE_RECORDS, per_txn)]
+    assert visited[:3] == [number * compaction.SLICE_RECORDS for number in (1, 2, 3)]

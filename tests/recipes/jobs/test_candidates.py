@@ -79,3 +79,17 @@ def test_queue_consumer_backs_off_after_two_claims_that_won_nothing(prefetch: in
     assert not candidates.crowded
     candidates.record_txn(candidates.chains(9), set(), 4)
     assert candidates.crowded
+
+
+def test_consumer_without_a_buffer_reads_the_smaller_number_of_choices() -> None:
+    candidates = Candidates()
+    candidates.learn(QueueScan(FREE, True, None, revision=2, at=0.0, unlisted=1000, claimed_at=2))
+    assert candidates.to_read(1) == CHOICES
+
+
+def test_less_urgent_candidates_are_dropped_after_a_claim_with_fallbacks() -> None:
+    candidates = contended()
+    candidates.free[0] = candidates.free[0]._replace(priority=0)
+    [chain] = chains = candidates.chains(1)
+    candidates.record_txn(chains, {chain[1]}, 3)
+    assert candidates.free == []

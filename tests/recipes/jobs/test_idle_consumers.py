@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack, asynccontextmanager
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -160,3 +161,14 @@ async def test_election_candidate_notices_a_resignation_compacted_during_an_outa
 async def test_election_candidate_notices_a_compacted_resignation_on_old_etcd(monkeypatch):
     with GenuineEtcd(release=OLD) as server:
         await resign_during_outage(server.endpoint, monkeypatch)
+
+
+async def test_consumer_near_the_front_suspects_the_first_only_after_a_stall_and_a_shorter_pause(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    line = Queue(kv, "mail").consumer()._line
+    monkeypatch.setattr(idle_consumers, "STALL_SECONDS", 0.01)
+    monkeypatch.setattr(line, "until_free", until_free := AsyncMock())
+    assert await line._suspects_stall(Mock(length=1, near_front=Mock(wait=AsyncMock())), Mock())
+    _, _, pause = until_free.await_args.args
+    assert 0 < pause < idle_consumers.STALL_SECONDS

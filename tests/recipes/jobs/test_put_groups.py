@@ -173,3 +173,12 @@ async def test_cancelled_queue_put_is_dropped_from_its_batch(
     await queue.put("to zoe")
     assert sorted(await take_all(queue)) == [*TEXTS[cancelled:], "to zoe"]
     assert not group_commit._open
+
+
+@pytest.mark.parametrize(("header_bytes", "requests"), [(100, 2), (200, 4)])
+async def test_headers_count_towards_the_size_above_which_a_put_shares_no_request(
+    kv: Client, meter: Meter, header_bytes: int, requests: int
+) -> None:
+    value = "x" * (group_commit.SHARED_BYTES_MAX - 150)
+    await asyncio.gather(*(Queue(kv, "mail").put(value, headers={"h": "h" * header_bytes}) for _ in range(2)))
+    assert meter.requests == requests

@@ -5,8 +5,11 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client, OutcomeUnknownError, Queue, Work
+from recipes.errors import DeadlineExceededError
+from recipes.jobs.queue.key_history import key_existed
 from recipes.testing import compact
 from tests.recipes.unreliable import Deliver, lose_response
+from tests.support.interceptor import Requests
 
 pytestmark = pytest.mark.asyncio
 
@@ -142,3 +145,26 @@ async def test_put_warns_only_if_its_id_belongs_to_another_payload(
         if is_busy:
             await kv.put("other", "")
     assert await take_all(queue) == ["to ada"]
+
+
+async def test_put_many_with_a_lost_response_is_found_by_its_first_item(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue = Queue(kv, "mail")
+
+    async def meanwhile(deliver: Deliver) -> None:
+        await deliver()
+        await kv.delete((await kv.range("queues/mail/ready/", prefix=True))[-1].key)
+        await compact(kv)
+
+    lose_response(monkeypatch, b"to ada", meanwhile)
+    await queue.put_many(["to ada", "cancelled"])
+    assert await take_all(queue) == ["to ada"]
+
+
+async def test_search_of_a_keys_history_that_times_out_does_not_say_that_the_key_never_existed(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Requests(kv, monkeypatch).hang("Range")
+    with pytest.raises(DeadlineExceededError, match="whether 'item' existed"):
+        await key_existed(kv, "item", since=1, timeout=0.01)

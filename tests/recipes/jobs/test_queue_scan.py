@@ -6,9 +6,12 @@ import asyncio
 
 import pytest
 
-from recipes import Queue, Session
+from recipes import Put, Queue, Session
 from recipes.jobs.queue import watcher
+from recipes.jobs.queue.ready_order import ReadyOrder
+from recipes.jobs.queue.store import ItemPosition
 from recipes.jobs.queue.watcher import QueueWatcher
+from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.asyncio
@@ -84,3 +87,40 @@ async def test_checking_consumer_leaves_the_first_one_time_to_claim_a_new_item(k
     async with Session(kv) as session, asyncio.timeout(SECONDS_MAX):
         await QueueWatcher(queue._store).until_free(read, session, pause)
     assert [len(scan.free) for scan in scans] == ([0, 0, 1] if is_taken else [0, 1])
+
+
+@pytest.mark.parametrize("wanted", [1, 2, 5])
+@pytest.mark.parametrize("priorities", [(100, 200), (200, 100)], ids=["ready first", "delayed first"])
+async def test_scan_ends_before_an_item_that_an_unlisted_one_precedes(kv, monkeypatch, wanted, priorities):
+    queue = Queue(kv, "mail")
+    clock = Clock(queue, monkeypatch)
+    batches = [await queue.put_many(["x"] * 8, priority=one, delay=delay) for delay, one in enumerate(priorities)]
+    clock.ms += 1000
+    expected = batches[priorities.index(100)] + batches[priorities.index(200)]
+    free = [place.id for place in (await queue._scanner.scan(wanted)).free]
+    assert free == expected[: len(free)] != []
+
+
+async def test_scan_passes_keys_of_another_program_in_a_few_requests(kv, monkeypatch):
+    queue = Queue(kv, "mail")
+    await kv.txn(then=[Put(f"queues/mail/ready/0 foreign {number}", "") for number in range(60)])
+    job_id = await queue.put("x")
+    requests = Requests(kv, monkeypatch)
+    scan = await asyncio.wait_for(queue._scanner.scan(4), SECONDS_MAX)
+    assert [place.id for place in scan.free] == [job_id]
+    assert requests.sent == ["Txn"] * 5
+
+
+async def test_ready_item_counts_as_no_later_than_the_one_behind_it_in_every_priority():
+    order = ReadyOrder()
+    for revision, at in ((10, 1.0), (20, 3.0)):
+        order.observe(revision, at)
+
+    def ready(priority, position, created):
+        return ItemPosition(priority, True, position, f"{priority}-{position}", "", created)
+
+    # The first item of each priority was rewritten after the first scan, but has kept its place.
+    items = [ready(priority, position, created) for priority in (1, 2) for position, created in ((5, 15), (6, 6))]
+    due = [ItemPosition(priority, False, 2000, f"{priority}-due", "", 7) for priority in (1, 2)]
+    merged = order.merge(items, due, time_ms=4000, at=4.0)
+    assert [place.id for place in merged] == ["1-5", "1-6", "1-due", "2-5", "2-6", "2-due"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -10,6 +11,7 @@ from recipes import Queue, QueueFullError, TaskStats
 from recipes.jobs.queue import debounce
 from recipes.jobs.queue.debounce import take_turn
 from tests.recipes.unreliable import lose_response
+from tests.support.interceptor import Requests
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
@@ -181,6 +183,16 @@ async def test_debounced_put_with_a_lost_response_neither_duplicates_nor_overwri
     await debounced.enqueue(3)
     await lost[0]()
     assert await waiting(kv) == [3]
+
+
+async def test_lost_debounced_call_is_repeated_after_a_backoff_even_if_only_its_headers_are_new(kv, monkeypatch):
+    queue = Queue(kv, "index")
+    await debounce.put_debounced(queue._store, "7", b"the same", headers={"by": "ada"})
+    requests = Requests(kv, monkeypatch)
+    lose_response(monkeypatch, b"the same", AsyncMock())
+    await debounce.put_debounced(queue._store, "7", b"the same", headers={"by": "bob"})
+    assert len(requests.backoffs) == 1
+    assert (await queue.pop()).headers == {"by": "bob"}
 
 
 async def test_full_queue_accepts_a_debounced_enqueue_only_if_it_merges_into_an_existing_job(svc):

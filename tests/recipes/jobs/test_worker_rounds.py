@@ -1,0 +1,103 @@
+"""What a queue's worker keeps between its rounds: candidates, refused jobs and acknowledgements."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import pytest_asyncio
+
+from recipes import Queue
+from recipes._core.handlers.attempt import Handler
+from recipes._core.handlers.crash_isolation import Suspicion
+from recipes._core.handlers.dispatcher import Dispatcher
+from recipes.jobs.queue import ack_batcher, candidates
+from recipes.jobs.queue.ack_batcher import ACK_WAIT_SECONDS, AckBatcher
+from recipes.jobs.queue.job_attempt import JobAttempt
+from recipes.jobs.queue.source import _Refusal
+from recipes.jobs.queue.worker_loop import WorkerLoop
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+
+
+async def handle(job): ...
+
+
+@pytest_asyncio.fixture
+async def worker_for(kv, monkeypatch):
+    monkeypatch.setattr(candidates, "now", lambda: 1.0)
+    async with AsyncExitStack() as stack:
+
+        async def worker_for(*queues, **options):
+            consumers = [await stack.enter_async_context(queue.consumer()) for queue in queues]
+            return WorkerLoop(consumers, Handler(handle), Dispatcher(), 1, **options)
+
+        yield worker_for
+
+
+async def test_worker_reports_the_backlog_after_each_claim_and_shares_its_acknowledgements(kv, worker_for, monkeypatch):
+    queue, backlogs = Queue(kv, "mail"), []
+    await queue.put_many(["x"] * 3)
+    monkeypatch.setattr(JobAttempt, "_settle", settle_alone := AsyncMock())
+    worker = await worker_for(queue, on_claim=lambda lane: backlogs.append(lane.backlog))
+    running = asyncio.create_task(worker.run(drain=0))
+
+    async def is_empty():
+        return not await kv.range("queues/mail/ready/", prefix=True)
+
+    await eventually(is_empty)
+    running.cancel()
+    await asyncio.wait([running])
+    assert (backlogs, settle_alone.await_count) == ([2, 1, 0], 0)
+
+
+async def test_new_item_in_a_preferred_queue_stops_a_claim_and_causes_a_scan_there(kv, worker_for):
+    urgent, normal = Queue(kv, "urgent"), Queue(kv, "normal")
+    for queue in (urgent, normal):
+        await queue.put("old")
+    worker = await worker_for(urgent, normal)
+    first, second = worker._sources
+    for source in worker._sources:
+        await source.find()
+    first.is_awake = False
+    newest = await urgent.put("new", priority=0)
+    await worker._claim(second, await second.consumer._live_session(), 1)
+    assert (await normal.stats()).claimed == 0
+    assert first.is_awake
+    await first.find()
+    assert first.claimer.candidates.free[0].id == newest
+
+
+async def test_worker_forgets_a_refused_job_that_another_one_has_taken(kv, worker_for):
+    queue = Queue(kv, "mail")
+    waiting = await queue.put("x")
+    [source] = (await worker_for(queue))._sources
+    source._refused = dict.fromkeys([waiting, "finished elsewhere"], _Refusal(Suspicion.SUSPECT, revision=1))
+    assert await source.find() == 1
+    assert list(source._refused) == [waiting]
+
+
+async def test_acknowledgement_waits_a_limited_time_for_a_request_to_share(kv, monkeypatch):
+    clock = [100.0]
+    monkeypatch.setattr(ack_batcher, "now", lambda: clock[0])
+    acks = AckBatcher(kv, Mock(), Mock())
+    jobs = [Mock(_ack_alone=AsyncMock()) for _ in range(2)]
+    for job in jobs:
+        acks.add(job)
+        assert not acks.alone
+        clock[0] += ACK_WAIT_SECONDS / 2
+    await eventually(lambda: all(job._ack_alone.await_count == 1 for job in jobs))
+    assert acks.finished == []
+
+
+async def test_loop_over_a_consumer_ends_only_if_the_consumer_was_closed(connect):
+    client = await connect()
+    jobs, closed = Queue(client, "mail").consumer(), Queue(client, "mail").consumer()
+    await closed.close()
+    assert [job async for job in closed] == []
+    await client.close()
+    with pytest.raises(RuntimeError, match="closed"):
+        await anext(jobs)
