@@ -78,7 +78,7 @@ spec:
                   matchLabels: {app: kvserver}
       containers:
         - name: kvserver
-          image: kvserver:0.12.0
+          image: kvserver:0.13.0
           env:
             - name: POD
               valueFrom:
