@@ -136,3 +136,13 @@ def test_replay_equals_normal_puts_and_decodes_only_unusual_requests(items, leas
     assert decoded == [one for one in requests if lease or len(one.key) >= 128 or not 0 < len(one.value) < 16_384]
     assert (replayed.size_bytes, replayed.live_key_bytes) == (answered.size_bytes, answered.live_key_bytes)
     assert same(replayed, answered)
+
+
+@pytest.mark.parametrize("length", [b"\x81\x00", b"\x81\x80\x00"])
+def test_replay_decodes_a_request_with_a_padded_length_whatever_follows_it(length):
+    # A field after the one-byte value can make the request as long as a misread length says.
+    for size in (0, 1, *near(16_384)):
+        request = b"\x0a\x01k\x12" + length + b"v" + PutRequest(value=b"w" * size).SerializeToString()
+        decoded = []
+        replay_puts(used_store(), [request], decoded.append)
+        assert decoded == [request]

@@ -121,7 +121,9 @@ def test_range_cursor_rejects_compacted_and_future_revisions_on_creation() -> No
     with pytest.raises(CompactedError):
         RangeCursor(store, RangeRequest(key=b"k", revision=2), header, 100)
     with pytest.raises(FutureRevisionError):
-        RangeCursor(store, RangeRequest(key=b"k", revision=9), header, 100)
+        RangeCursor(store, RangeRequest(key=b"k", revision=store.revision + 1), header, 100)
+    for revision, count in ((store.compact_revision, 2), (store.revision, 3)):
+        assert merged(chunks(store, RangeRequest(key=b"k", range_end=b"l", revision=revision))).count == count
 
 
 def test_slow_streamed_range_read_does_not_block_compaction_and_fails_with_a_compacted_error() -> None:

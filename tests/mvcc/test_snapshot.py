@@ -138,11 +138,15 @@ def test_store_restore_rejects_a_damaged_snapshot(damage: object, words: str) ->
         Store.restore(damage(chunks))  # type: ignore[operator]
 
 
-def test_snapshot_chunks_of_a_large_store_are_bounded_in_size(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("per_txn", [1, 10])
+def test_snapshot_chunks_of_a_large_store_are_bounded_in_size(monkeypatch: pytest.MonkeyPatch, per_txn: int) -> None:
     monkeypatch.setattr(snapshot, "BLOCK_BYTES", 256 * 1024)
     store = Store()
-    for number in range(10_000):
-        store.put(b"%d" % number, b"v" * 64)
-    sizes = [len(chunk) for chunk in store.snapshot()]
-    assert max(sizes) < 320 * 1024
+    for first in range(0, 10_000, per_txn):
+        with store.txn():
+            for number in range(first, first + per_txn):
+                store.put(b"%d" % number, b"v" * 64)
+    _, *full, last, _ = map(len, store.snapshot())
+    assert last < 320 * 1024
+    assert 256 * 1024 < min(full) <= max(full) < 320 * 1024
     assert Store.restore(store.snapshot()).hash_kv() == store.hash_kv()

@@ -124,3 +124,10 @@ async def test_ready_item_counts_as_no_later_than_the_one_behind_it_in_every_pri
     due = [ItemPosition(priority, False, 2000, f"{priority}-due", "", 7) for priority in (1, 2)]
     merged = order.merge(items, due, time_ms=4000, at=4.0)
     assert [place.id for place in merged] == ["1-5", "1-6", "1-due", "2-5", "2-6", "2-due"]
+
+
+async def test_late_response_of_an_earlier_scan_replaces_the_observations_after_it():
+    order = ReadyOrder()
+    for at, revision in enumerate((10, 11, 12, 10)):
+        order.observe(revision, at)
+    assert order._scans == [(10, 0), (10, 3)]

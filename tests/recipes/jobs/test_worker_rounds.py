@@ -9,15 +9,18 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import pytest_asyncio
 
+from kvserver.errors import Code
 from recipes import Queue
 from recipes._core.handlers.attempt import Handler
 from recipes._core.handlers.crash_isolation import Suspicion
 from recipes._core.handlers.dispatcher import Dispatcher
+from recipes.errors import SessionLostError, UnavailableError
 from recipes.jobs.queue import ack_batcher, candidates
 from recipes.jobs.queue.ack_batcher import ACK_WAIT_SECONDS, AckBatcher
 from recipes.jobs.queue.job_attempt import JobAttempt
 from recipes.jobs.queue.source import _Refusal
 from recipes.jobs.queue.worker_loop import WorkerLoop
+from tests.support.interceptor import Requests
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
@@ -101,3 +104,31 @@ async def test_loop_over_a_consumer_ends_only_if_the_consumer_was_closed(connect
     await client.close()
     with pytest.raises(RuntimeError, match="closed"):
         await anext(jobs)
+
+
+@pytest.mark.parametrize(
+    "error", [SessionLostError("the lease expired"), UnavailableError(Code.UNAVAILABLE, "no connection")]
+)
+async def test_consumer_backs_off_after_each_failed_claim(kv, monkeypatch, error):
+    requests = Requests(kv, monkeypatch)
+    async with Queue(kv, "mail").consumer() as jobs:
+        monkeypatch.setattr(jobs, "_take", AsyncMock(side_effect=[error, error, "the job"]))
+        assert await jobs.claim() == "the job"
+    assert len(requests.backoffs) == 2
+
+
+async def test_claim_with_fallbacks_marks_every_prefetched_item_in_one_request(kv, worker_for, monkeypatch):
+    queue = Queue(kv, "mail")
+    for _ in range(3):
+        await queue.put("x", headers={"by": "ada"})
+    [source] = (await worker_for(queue))._sources
+    await source.find()
+    session = await source.consumer._live_session()
+    source.claimer._needs_chains = True
+    requests, claims = Requests(kv, monkeypatch), []
+    jobs = await source.claimer.claim(session, 3, slots=1, on_prefetch=claims.append)
+    assert ([job._claimed.to_count for job in jobs], requests.sent) == (["after start"] * 3, ["Txn"])
+    await kv.txn(claims[0].undoing().when, claims[0].undoing().then)
+    async with queue.consumer() as others:
+        released = [await others.try_claim() for _ in jobs]
+        assert [(job.id, job.tries) for job in released] == [(job.id, 1) for job in jobs]
