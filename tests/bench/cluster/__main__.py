@@ -27,11 +27,14 @@ from tests.bench.peers.options import parse_options
 from tests.bench.servers import KINDS, BenchCluster, use_etcd
 from tests.support.etcd import newest
 
+TURNS = 5
+"""How often the servers alternate in each load of a round. The speed of a virtual machine drifts within seconds."""
+
 
 def _add_round(
     figures: Figures, cores: Figures, kinds: Sequence[str], members: int, home: Path, seconds: float
 ) -> None:
-    """Measure each load of ``figures`` once on each route into clusters of this size.
+    """Measure each load of ``figures`` several times on each route into clusters of this size.
 
     ``cores`` receives how many cores the members kept busy meanwhile.
 
@@ -46,7 +49,7 @@ def _add_round(
             new_cluster = SecuredBenchCluster if is_secured else BenchCluster
             clusters[name] = stack.enter_context(closing(new_cluster(kind, home / name, members)))
         terms = {name: cluster.status().raftTerm for name, cluster in clusters.items()}
-        for route, load, (name, cluster) in product(routes, figures, clusters.items()):
+        for route, load, _, (name, cluster) in product(routes, figures, range(TURNS), clusters.items()):
             urls = cluster.urls
             began, cpu_before = time.monotonic(), sum(map(cpu_seconds, cluster.pids))
             duration = measure(LOADS[load], cluster, urls[route.caller], urls[route.reader], seconds)
@@ -61,7 +64,7 @@ def _add_round(
 def main(arguments: Sequence[str] | None = None) -> int:
     """Measure and print the table."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.cluster", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=0.7, help="the duration of one run")
+    parser.add_argument("--seconds", type=float, default=0.2, help="the duration of one turn")
     options = parse_options(parser, arguments, rounds=5, json="bench-cluster.json")
     figures: Figures = {name: {} for name in LOADS if any(words.lower() in name for words in options.only or [""])}
     if not figures:

@@ -10,7 +10,7 @@ from tests.bench.figures import geometric_mean
 from tests.bench.markdown import machine, table
 
 Figures = dict[str, dict[str, dict[str, list[float]]]]
-"""A figure of each round, by load, by route and by server."""
+"""A figure of each turn, by load, by route and by server."""
 
 RATIO_HEADING = "ratio (kvserver's ms, etcd's ms)"
 
