@@ -42,7 +42,7 @@ async def queue_with(kv, record):
 )
 async def test_claim_counts_an_attempt_and_notices_earlier_ones_that_were_not_settled(kv, record, tries, crashes):
     queue = await queue_with(kv, record)
-    async with queue.consumer() as jobs:
+    async with queue.consumer(ttl=600) as jobs:
         job = await jobs.claim()
         assert (job.tries, job._claimed.crashes) == (tries, crashes)
         assert (await read_status(queue._store, job.id)).attempt == tries
@@ -70,7 +70,7 @@ async def test_empty_headers_store_the_time_only_if_the_id_lacks_it(kv, job_id):
 async def test_claim_whose_request_was_lost_is_repeated_in_an_idle_store(kv, monkeypatch):
     queue = Queue(kv, "mail")
     await queue.put("x")
-    async with queue.consumer() as jobs:
+    async with queue.consumer(ttl=600) as jobs:
         lost = lose_response(monkeypatch, b"/voided/", AsyncMock())
         job = await asyncio.wait_for(jobs.claim(), SECONDS_MAX)
         assert (len(lost), job.tries) == (1, 1)

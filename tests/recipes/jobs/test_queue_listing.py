@@ -20,7 +20,7 @@ EACH = 3
 async def filled(kv):
     """A queue with jobs in each state, and its running jobs."""
     queue = Queue(kv, "mail")
-    async with queue.consumer() as consumer:
+    async with queue.consumer(ttl=600) as consumer:
         for number in range(EACH):
             await queue.put("x", id=f"dead-{number}")
             await (await consumer.claim()).reject("no")

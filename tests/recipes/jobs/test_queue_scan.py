@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -48,7 +49,7 @@ async def test_scan_counts_the_free_items_that_it_has_not_listed(kv, monkeypatch
     clock = Clock(queue, monkeypatch)
     ids = await queue.put_many(["x"] * 40, delay=delay)
     clock.ms += 1000
-    async with queue.consumer() as jobs:
+    async with queue.consumer(ttl=600) as jobs:
         claimed = [await jobs.claim() for _ in range(claims)]
         scan = await queue._scanner.scan(10)
     assert 5 < len(scan.free) < len(ids) - claims
@@ -69,12 +70,10 @@ async def test_paused_queue_has_free_items_only_for_a_scan_that_asks_for_them(kv
 @pytest.mark.parametrize("is_taken", [False, True])
 async def test_checking_consumer_leaves_the_first_one_time_to_claim_a_new_item(kv, monkeypatch, is_taken):
     queue, pause, scans = Queue(kv, "mail"), 1234, []
-    sleep = asyncio.sleep
 
     async def first_consumer_acts(seconds):
-        if seconds != pause:
-            await sleep(seconds)
-        elif is_taken and len(scans) == 1:
+        assert seconds == pause
+        if is_taken and len(scans) == 1:
             await queue.pop()
 
     async def read():
@@ -83,7 +82,7 @@ async def test_checking_consumer_leaves_the_first_one_time_to_claim_a_new_item(k
             await queue.put("x")
         return scans[-1]
 
-    monkeypatch.setattr(watcher.asyncio, "sleep", first_consumer_acts)
+    monkeypatch.setattr(watcher, "asyncio", Mock(wraps=asyncio, sleep=first_consumer_acts))
     async with Session(kv) as session, asyncio.timeout(SECONDS_MAX):
         await QueueWatcher(queue._store).until_free(read, session, pause)
     assert [len(scan.free) for scan in scans] == ([0, 0, 1] if is_taken else [0, 1])

@@ -9,7 +9,6 @@ import pytest
 from kvserver.errors import Code
 from recipes import ClientError, Job, OutcomeUnknownError, Queue
 from recipes.errors import NO_SPACE_TEXT, UnavailableError
-from recipes.jobs.queue.job import PARK_SECONDS
 from recipes.jobs.queue.keys import is_parked
 from recipes.jobs.queue.status import read_status
 from tests.recipes.unreliable import lose_response
@@ -17,6 +16,8 @@ from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.asyncio
+
+PARK_SECONDS = 1800
 
 FULL = ClientError(Code.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
 DENIED = ClientError(Code.PERMISSION_DENIED, "permission denied")
@@ -45,7 +46,7 @@ async def test_settlement_takes_effect_once_despite_a_transient_fault(kv, monkey
     settle, expected = SETTLEMENTS[settlement]
     queue = Queue(kv, "mail")
     await queue.put("x", id="order-7")
-    async with queue.consumer() as jobs:
+    async with queue.consumer(ttl=600) as jobs:
         job = await jobs.claim()
         requests = Requests(kv, monkeypatch)
         if fault == "outage":
@@ -71,8 +72,9 @@ async def test_job_that_cannot_be_moved_stays_claimed_for_its_delay_or_else_is_f
 ):
     queue = Queue(kv, "mail")
     await queue.put("x", id="order-7")
-    async with queue.consumer() as jobs:
+    async with queue.consumer(ttl=600) as jobs:
         job = await jobs.claim()
+        monkeypatch.setattr("recipes.jobs.queue.job.PARK_SECONDS", PARK_SECONDS)
         monkeypatch.setattr(Job, "_move", AsyncMock(side_effect=cause))
         if not grants:
             Requests(kv, monkeypatch).fail("LeaseGrant", DENIED)
@@ -91,7 +93,7 @@ async def test_job_that_cannot_be_moved_stays_claimed_for_its_delay_or_else_is_f
 async def test_job_waits_for_room_if_a_full_store_grants_no_lease(kv, monkeypatch):
     queue = Queue(kv, "mail")
     await queue.put("x", id="order-7")
-    async with queue.consumer() as jobs:
+    async with queue.consumer(ttl=600) as jobs:
         job = await jobs.claim()
         requests = Requests(kv, monkeypatch)
         for name in ("Txn", "Txn", "LeaseGrant"):
@@ -104,7 +106,7 @@ async def test_job_waits_for_room_if_a_full_store_grants_no_lease(kv, monkeypatc
 async def test_job_is_not_parked_after_a_move_that_may_have_succeeded(kv, monkeypatch):
     queue = Queue(kv, "mail")
     await queue.put("x", id="order-7")
-    async with queue.consumer() as jobs:
+    async with queue.consumer(ttl=600) as jobs:
         job = await jobs.claim()
         outcomes = [FULL, OutcomeUnknownError(Code.UNAVAILABLE, "the response was lost")]
         monkeypatch.setattr(Job, "_requeue_as_space_allows", AsyncMock(side_effect=outcomes))

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from kvserver.errors import Code
-from recipes import Queue
+from recipes import Job, Queue
 from recipes._core.handlers.attempt import Handler
 from recipes._core.handlers.crash_isolation import Suspicion
 from recipes._core.handlers.dispatcher import Dispatcher
@@ -35,7 +35,7 @@ async def worker_for(kv, monkeypatch):
     async with AsyncExitStack() as stack:
 
         async def worker_for(*queues, **options):
-            consumers = [await stack.enter_async_context(queue.consumer()) for queue in queues]
+            consumers = [await stack.enter_async_context(queue.consumer(ttl=600)) for queue in queues]
             return WorkerLoop(consumers, Handler(handle), Dispatcher(), 1, **options)
 
         yield worker_for
@@ -44,7 +44,9 @@ async def worker_for(kv, monkeypatch):
 async def test_worker_reports_the_backlog_after_each_claim_and_shares_its_acknowledgements(kv, worker_for, monkeypatch):
     queue, backlogs = Queue(kv, "mail"), []
     await queue.put_many(["x"] * 3)
+    monkeypatch.setattr(ack_batcher, "ACK_WAIT_SECONDS", 3600)
     monkeypatch.setattr(JobAttempt, "_settle", settle_alone := AsyncMock())
+    monkeypatch.setattr(Job, "_ack_alone", settle_alone)
     worker = await worker_for(queue, on_claim=lambda lane: backlogs.append(lane.backlog))
     running = asyncio.create_task(worker.run(drain=0))
 
@@ -52,9 +54,10 @@ async def test_worker_reports_the_backlog_after_each_claim_and_shares_its_acknow
         return not await kv.range("queues/mail/ready/", prefix=True)
 
     await eventually(is_empty)
+    separate = settle_alone.await_count
     running.cancel()
     await asyncio.wait([running])
-    assert (backlogs, settle_alone.await_count) == ([2, 1, 0], 0)
+    assert (backlogs, separate) == ([2, 1, 0], 0)
 
 
 async def test_new_item_in_a_preferred_queue_stops_a_claim_and_causes_a_scan_there(kv, worker_for):
