@@ -12,31 +12,23 @@ from recipes.jobs.queue import watcher
 from recipes.jobs.queue.ready_order import ReadyOrder
 from recipes.jobs.queue.store import ItemPosition
 from recipes.jobs.queue.watcher import QueueWatcher
+from tests.recipes.jobs.test_queue import clock
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX
+
+__all__ = ["clock"]
 
 pytestmark = pytest.mark.asyncio
 
 
-class Clock:
-    """Replaces the cluster's time for one queue."""
-
-    def __init__(self, queue, monkeypatch):
-        self.ms = 1_000_000
-        monkeypatch.setattr(queue._store, "due_ms", self.due_ms)
-
-    async def due_ms(self, delay):
-        return self.ms + int(1000 * delay)
-
-
-async def test_scan_reports_the_due_items_and_the_time_until_the_next_one(kv, monkeypatch):
+async def test_scan_reports_the_due_items_and_the_time_until_the_next_one(kv, clock):
     queue = Queue(kv, "mail")
-    clock = Clock(queue, monkeypatch)
     assert (await queue._scanner.scan()).due_seconds is None
     ids = [await queue.put("x", delay=delay) for delay in (2, 5)]
     found = []
-    for step_ms in (0, 1999, 1, 3000):
-        clock.ms += step_ms
+    began = clock.now
+    for elapsed in (0, 1.9995, 2, 5):
+        clock.now = began + elapsed
         scan = await queue._scanner.scan()
         found.append(([place.id for place in scan.free], scan.due_seconds, scan.more, scan.unlisted))
     assert found == [([], 2, False, 0), ([], 0.001, False, 0), (ids[:1], 3, False, 0), (ids, None, False, 0)]
@@ -44,11 +36,10 @@ async def test_scan_reports_the_due_items_and_the_time_until_the_next_one(kv, mo
 
 @pytest.mark.parametrize("claims", [0, 3])
 @pytest.mark.parametrize("delay", [0, 1])
-async def test_scan_counts_the_free_items_that_it_has_not_listed(kv, monkeypatch, claims, delay):
+async def test_scan_counts_the_free_items_that_it_has_not_listed(kv, clock, claims, delay):
     queue = Queue(kv, "mail")
-    clock = Clock(queue, monkeypatch)
     ids = await queue.put_many(["x"] * 40, delay=delay)
-    clock.ms += 1000
+    clock.now += 1
     async with queue.consumer(ttl=600) as jobs:
         claimed = [await jobs.claim() for _ in range(claims)]
         scan = await queue._scanner.scan(10)
@@ -90,11 +81,10 @@ async def test_checking_consumer_leaves_the_first_one_time_to_claim_a_new_item(k
 
 @pytest.mark.parametrize("wanted", [1, 2, 5])
 @pytest.mark.parametrize("priorities", [(100, 200), (200, 100)], ids=["ready first", "delayed first"])
-async def test_scan_ends_before_an_item_that_an_unlisted_one_precedes(kv, monkeypatch, wanted, priorities):
+async def test_scan_ends_before_an_item_that_an_unlisted_one_precedes(kv, clock, wanted, priorities):
     queue = Queue(kv, "mail")
-    clock = Clock(queue, monkeypatch)
     batches = [await queue.put_many(["x"] * 8, priority=one, delay=delay) for delay, one in enumerate(priorities)]
-    clock.ms += 1000
+    clock.now += 1
     expected = batches[priorities.index(100)] + batches[priorities.index(200)]
     free = [place.id for place in (await queue._scanner.scan(wanted)).free]
     assert free == expected[: len(free)] != []
