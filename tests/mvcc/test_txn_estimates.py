@@ -28,7 +28,7 @@ def nested(**fields):
     return {"request_txn": fields}
 
 
-@pytest.mark.parametrize("unpack", [Txn, lambda request: run(Txn.slices(request))], ids=["at once", "in steps"])
+@pytest.mark.parametrize("unpack", [Txn, lambda request: run(Txn.slices(request))], ids=["whole", "in steps"])
 @pytest.mark.parametrize(
     ("fields", "length", "keys", "is_read_only", "returns_many"),
     [

@@ -96,18 +96,18 @@ async def test_overlap_policy_applies_to_a_request(kv, take, clock, caplog, over
     assert ("is skipped" in caplog.text) is (expected == "skipped")
 
 
-@pytest.mark.parametrize("rival", ["takes the request", "starts another run"])
-async def test_request_is_not_started_if_another_process_acts_before_the_claim(kv, connect, take, rival):
+@pytest.mark.parametrize("action", ["takes the request", "starts another run"])
+async def test_request_is_not_started_if_another_process_acts_before_the_claim(kv, connect, take, action):
     other = await connect()
 
     class Overtaken(Worker):
         async def claim(self, begin):
-            await (other.delete(REQUESTS + TIME) if rival == "takes the request" else other.put(claim(0), "rival"))
+            await (other.delete(REQUESTS + TIME) if action == "takes the request" else other.put(claim(0), "other"))
             return await begin
 
     await kv.put(REQUESTS + TIME, "")
     assert await take(Overtaken("skip")) is None
-    assert await history(kv) == ({} if rival == "takes the request" else {RECORD: "host me skipped"})
+    assert await history(kv) == ({} if action == "takes the request" else {RECORD: "host me skipped"})
 
 
 async def test_request_waits_for_a_slot_without_delaying_the_scheduled_times(kv, take):

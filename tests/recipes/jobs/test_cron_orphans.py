@@ -75,13 +75,13 @@ async def test_invalid_open_run_is_named_in_the_error(kv, value):
 
 
 @pytest.mark.parametrize(
-    ("overlap", "rival", "is_retried"),
+    ("overlap", "other_key", "is_retried"),
     [("allow", claim(2), True), ("skip", claim(2), False), ("wait", claim(2), False), ("allow", claim(1), False)],
 )
-async def test_retry_respects_a_run_that_starts_just_before_its_claim(kv, clock, overlap, rival, is_retried):
+async def test_retry_respects_a_run_that_starts_just_before_its_claim(kv, clock, overlap, other_key, is_retried):
     class Overtaken(Worker):
         async def claim(self, begin):
-            await kv.put(rival, "another process")
+            await kv.put(other_key, "another process")
             return await begin
 
     await store(kv, open_run(1))

@@ -88,12 +88,12 @@ async def test_backup_that_loses_a_race_leaves_the_rest_to_the_first_process_for
     monkeypatch.setattr(enqueuer_module, "BATCH_SCHEDULES", 2)
     await store_overdue(kv, 1, 2, 3)
     stepped_in = AsyncMock()
-    enqueuer, rival = Enqueuer(store, lambda: rank, stepped_in), Enqueuer(store, lambda: 0, AsyncMock())
+    enqueuer, first = Enqueuer(store, lambda: rank, stepped_in), Enqueuer(store, lambda: 0, AsyncMock())
     commit = enqueuer._commit
 
     async def commit_too_late(steps):
         enqueuer._commit = commit
-        await rival._commit(steps[:1])
+        await first._commit(steps[:1])
         await commit(steps)
 
     enqueuer._commit = commit_too_late
