@@ -19,6 +19,7 @@ _OLD_PACKAGES = (
     "pydantic 2.9 does not accept",
     "this version of pydantic-settings",
     "this exporter mislabels",
+    "with this Tornado, a handshake gets 501",
 )
 
 _MAIN_SUITE = Step("test", "Python 3.11 on Debian 12, x86-64: the main suite", "make test", inputs=EVERYTHING)
