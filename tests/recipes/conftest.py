@@ -35,6 +35,7 @@ from tests.support.as_user import RECIPES_TOKENS
 from tests.support.etcd import ETCDCTL, GenuineEtcd
 from tests.support.grpcproxy import GrpcProxy
 from tests.support.processes import free_port
+from tests.support.waiting import SECONDS_MAX
 
 __all__ = ["THROUGH_PROXY", "Connect", "free_port", "kv_cluster", "not_through_proxy"]
 
@@ -219,3 +220,9 @@ def released_code() -> Path:
 def short_removal_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     """After an outage, discovery views drop vanished instances promptly."""
     monkeypatch.setattr("recipes.discovery.removal_grace.GRACE_SECONDS", 0.05)
+
+
+@pytest.fixture
+def complete_cleanup(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call that times out or is cancelled waits for its cleanup, even if a stall of the process delays that."""
+    monkeypatch.setattr("recipes.client.cancellation.CLEANUP_SECONDS", SECONDS_MAX)

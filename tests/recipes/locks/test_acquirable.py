@@ -113,6 +113,7 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     return event
 
 
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_acquire_with_zero_timeout_makes_one_attempt(kv: Client, kind: Kind) -> None:
     async with kind.make(kv, timeout=0):
         before = await keys(kv)
@@ -329,6 +330,7 @@ async def test_session_loss_cancels_the_body_and_raises_for_every_lock_kind(kv: 
     await kv.get("the task goes on")
 
 
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_timed_out_acquire_leaves_no_key_for_every_lock_kind(kv: Client, kind: Kind) -> None:
     async with kind.competitor(kv):
         before = await keys(kv)

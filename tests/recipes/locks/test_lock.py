@@ -105,6 +105,7 @@ async def test_lock_try_acquire_returns_none_when_held(kv: Client) -> None:
     await other.release()
 
 
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_timed_out_lock_acquire_leaves_no_key(kv: Client) -> None:
     async with Lock(kv, NAME) as held:
         with pytest.raises(AcquireTimeoutError, match=r"'jobs/nightly' was not acquired in 0.1 s") as caught:
@@ -444,6 +445,7 @@ async def test_tasks_can_share_a_lock_object(kv: Client) -> None:
     assert lock.held is None
 
 
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_lock_release_by_a_non_holder_task_raises(kv: Client) -> None:
     lock = Lock(kv, NAME)
 
