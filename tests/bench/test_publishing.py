@@ -74,9 +74,17 @@ def test_a_summary_changes_only_when_all_its_rows_are_of_one_version(name: str) 
 def test_a_run_of_one_server_load_changes_only_its_rows() -> None:
     puts = tuple(case for case in CLUSTER if pages.words(case.name) == summaries.PUTS.row)
     before = pages.present_places()
-    after = pages.updated(before, pages.Runs([run_of(puts, 3) | {"scope": f'"{summaries.PUTS.row}"'}]))
+
+    # A summary is rewritten only if all its rows are of one version.
+    version = before["three-members"].rpartition("from version ")[2].strip().removesuffix(".")
+    run = run_of(puts, 3) | {"scope": f'"{summaries.PUTS.row}"'}
+    run["environment"]["kvserver"] = version
+    after = pages.updated(before, pages.Runs([run]))
+
     lines = zip(before["calls"].splitlines(), after["calls"].splitlines(), strict=True)
     assert [new for old, new in lines if new != old] == [
         f"| {summaries.PUTS.row} | | | | 3 | 2 | 1.50 |",
         f"| {summaries.PUTS.row}: busy cores | | | | 3.00 | 2.00 | |",
     ]
+    assert f"| {summaries.PUTS.label} | 3/s | etcd | 2/s | 1.50 |" in after["three-members"]
+    assert "| cores that those puts kept busy | 3.00 | etcd | 2.00 | |" in after["three-members"]
