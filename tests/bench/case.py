@@ -16,7 +16,7 @@ SMALL_VALUE_BYTES = 64
 KEY = b"key"
 
 BUSY_CORES = ": busy cores"
-"""Ends the name of a figure that shows how busy the servers were. It has no ratio, because it is not a speed."""
+"""Ends the name of a figure that shows how busy the servers were."""
 
 TXN_OPERATIONS_MAX = 128
 FRAME_BYTES_MAX, PUT_BYTES = 16_000, 40
@@ -50,6 +50,7 @@ class Metric:
         higher_is_better: whether more is better.
         digits: after the point.
         short: its name in the table, below another one that it belongs to.
+        has_ratio: whether one server's figure can be called better than the other's.
     """
 
     name: str
@@ -57,6 +58,7 @@ class Metric:
     higher_is_better: bool = True
     digits: int = 0
     short: str = ""
+    has_ratio: bool = True
 
 
 class Case(ABC):

@@ -9,9 +9,12 @@ import shutil
 import struct
 import subprocess
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Self
+from typing import Self, TypeVar
+
+T = TypeVar("T")
 
 FINISH_SECONDS_MAX = 120.0
 H2LOAD_SECONDS_MAX, H2LOAD_TRIES = 60.0, 3
@@ -34,6 +37,13 @@ def cpu_seconds(pid: int) -> float:
     """Return the processor time that a process has used so far."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def with_busy_cores(pids: Sequence[int], action: Callable[[], T]) -> tuple[T, float]:
+    """Run an action. Return its result, and how many cores the processes kept busy in the meantime."""
+    began, cpu_before = time.monotonic(), sum(map(cpu_seconds, pids))
+    result = action()
+    return result, (sum(map(cpu_seconds, pids)) - cpu_before) / (time.monotonic() - began)
 
 
 def grpc_body(message: bytes) -> bytes:

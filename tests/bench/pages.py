@@ -117,9 +117,9 @@ def calls(runs: Runs) -> str:
     lines = []
     for name in dict.fromkeys([*six, *runs.names("calls"), *runs.names("calls", 3)]):
         row = runs.rows.get((1, name)) or runs.rows.get((3, name))
-        in_ms = row is not None and row["unit"] == "ms"
-        line = [words(name) + (" (ms)" if in_ms else "")]
-        digits = 2 if name.endswith(BUSY_CORES) else 1 if in_ms else 0
+        unit = "" if row is None else row["unit"].strip()
+        line = [words(name) + (" (ms)" if unit == "ms" else "")]
+        digits = {"ms": 1, "cores": 2}.get(unit, 0)
         for members in (1, 3):
             line += [number(runs.median(name, server, members), digits) for server in (OURS, THEIRS)]
             line.append(number(runs.ratio(name, members), 2))

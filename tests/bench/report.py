@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from kvserver.version import KVSERVER_VERSION
-from tests.bench.case import BUSY_CORES, VALUE_BYTES, Case, Metric
+from tests.bench.case import VALUE_BYTES, Case, Metric
 from tests.bench.cases import ENCRYPTED, SIX
 from tests.bench.figures import geometric_mean
 from tests.support.etcd import GenuineEtcd, newest
@@ -42,7 +42,7 @@ class Row:
     def ratio(self) -> float | None:
         """How many times better ours is, by medians; None if one has no figure."""
         ours, theirs = self.median(OURS), self.median(THEIRS)
-        if not ours or not theirs or self.metric.name.endswith(BUSY_CORES):
+        if not ours or not theirs or not self.metric.has_ratio:
             return None
         return ours / theirs if self.metric.higher_is_better else theirs / ours
 

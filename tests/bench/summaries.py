@@ -36,6 +36,8 @@ class Quote(NamedTuple):
     table: str
     row: str
     peer: str = ETCD
+    unit: str = "/s"
+    """Follows the figures of the table ``calls``. The other tables have their units in the cells."""
 
 
 class Figures(NamedTuple):
@@ -61,7 +63,7 @@ HEADLINES = (PUTS, LOCK, SECURED_LOCK, SETTING, DISCOVERY, ELECTION, PUBLISH, GR
 
 THREE_MEMBERS = (
     PUTS,
-    Quote("cores that those puts kept busy", "calls", PUTS.row + BUSY_CORES),
+    Quote("cores that those puts kept busy", "calls", PUTS.row + BUSY_CORES, unit=""),
     Quote("reads from 100 connections", "calls", "range, 100 connections"),
     LOCK,
     Quote("campaign and resign", "cluster", "campaign and resign"),
@@ -98,8 +100,7 @@ def _figures(quote: Quote, places: Places) -> Figures | None:
             continue
         if quote.table == "calls":
             ours, theirs, ratio = line[-3:]  # the columns of three members
-            unit = "" if quote.row.endswith(BUSY_CORES) else "/s"
-            return Figures("3", ours + unit, theirs + unit, ratio) if ours else None
+            return Figures("3", ours + quote.unit, theirs + quote.unit, ratio) if ours else None
         if quote.table in _CLUSTER_COLUMNS:
             ratio, ours, theirs = re.findall(r"[\d.]+", line[_CLUSTER_COLUMNS[quote.table]])
             return Figures("3", f"{ours} ms", f"{theirs} ms", ratio)

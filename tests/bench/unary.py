@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -108,7 +107,7 @@ class EveryMember(Case):
     def __init__(self, shape: tuple[int, int]) -> None:
         self._connections, self._streams = shape
         self.name = f"put to every member {self._connections}x{self._streams}"
-        self.metrics = (Metric(self.name), Metric(self.name + BUSY_CORES, " cores", digits=2))
+        self.metrics = (Metric(self.name), Metric(self.name + BUSY_CORES, " cores", digits=2, has_ratio=False))
 
     def _command(self, url: str, settings: Settings, body: str) -> list[str]:
         return load.h2load_command(
@@ -124,11 +123,9 @@ class EveryMember(Case):
         body = settings.directory / "put.bin"
         body.write_bytes(load.grpc_body(put_body()))
         before = server.revision()
-        began, cpu_before = time.monotonic(), sum(map(load.cpu_seconds, server.pids))
-        with ThreadPoolExecutor(len(server.urls)) as threads:
-            commands = [self._command(url, settings, str(body)) for url in server.urls]
-            runs = list(threads.map(load.h2load, commands))
-        cores = (sum(map(load.cpu_seconds, server.pids)) - cpu_before) / (time.monotonic() - began)
+        commands = [self._command(url, settings, str(body)) for url in server.urls]
+        with ThreadPoolExecutor(len(commands)) as threads:
+            runs, cores = load.with_busy_cores(server.pids, lambda: list(threads.map(load.h2load, commands)))
         written, requests = server.revision() - before, sum(count for _, count in runs)
         if written < requests:
             raise load.LoadError(f"{self.name}: {requests} requests succeeded, but {written} were carried out")

@@ -12,9 +12,9 @@ import signal
 import ssl
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
+from functools import partial
 from itertools import product
 from pathlib import Path
 
@@ -22,7 +22,7 @@ from tests.bench import pages, report
 from tests.bench.cluster.loads import LOADS, measure
 from tests.bench.cluster.secured import SecuredBenchCluster
 from tests.bench.cluster.tables import ROUTES, SECURED_MEMBERS, Figures, server_name, tables
-from tests.bench.load import LoadError, cpu_seconds
+from tests.bench.load import LoadError, with_busy_cores
 from tests.bench.peers.options import parse_options
 from tests.bench.servers import KINDS, BenchCluster, use_etcd
 from tests.support.etcd import newest
@@ -51,9 +51,8 @@ def _add_round(
         terms = {name: cluster.status().raftTerm for name, cluster in clusters.items()}
         for route, load, _, (name, cluster) in product(routes, figures, range(TURNS), clusters.items()):
             urls = cluster.urls
-            began, cpu_before = time.monotonic(), sum(map(cpu_seconds, cluster.pids))
-            duration = measure(LOADS[load], cluster, urls[route.caller], urls[route.reader], seconds)
-            busy = (sum(map(cpu_seconds, cluster.pids)) - cpu_before) / (time.monotonic() - began)
+            turn = partial(measure, LOADS[load], cluster, urls[route.caller], urls[route.reader], seconds)
+            duration, busy = with_busy_cores(cluster.pids, turn)
             if cluster.status().raftTerm != terms[name]:
                 raise LoadError(f"{name} held an election during the run; repeat it on an idle machine")
             for found, figure in ((figures, duration), (cores, busy)):
