@@ -32,8 +32,9 @@ V0_9 = "11aeecef"
 V0_10 = "fe84fc3c"
 V0_11 = "cc8e45f9"
 V0_12 = "14dbf69d"
+V0_13 = "a505ed26"
 
-RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12)
+RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12, V0_13)
 
 LATEST = V0_12
 LATEST_VERSION = "0.12.0"
