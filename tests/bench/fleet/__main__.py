@@ -17,6 +17,7 @@ from recipes.errors import DeadlineExceededError, UnavailableError
 from tests.bench.fleet import servers
 from tests.bench.fleet.dead_holder import seconds_until_free
 from tests.bench.fleet.handler_scenario import HandlerScenario
+from tests.bench.fleet.handshakes import key_exchange
 from tests.bench.fleet.registered_scenario import RegisteredScenario
 from tests.bench.fleet.report import COMPARED_RELEASE, CURRENT, FAILURE_LABELS, Results, missed_targets, table
 from tests.bench.fleet.scenario import TTL_SECONDS
@@ -79,6 +80,9 @@ def measure(results: Results, rows: list[str], arguments: argparse.Namespace) ->
             started_cluster(program, members, is_secured=arguments.secured) as cluster,
             closing(new_scenario(cluster, size, library, arguments.ttl)) as scenario,
         ):
+            member = servers.running(cluster)[0]
+            if member.context is not None:
+                results.key_exchange = key_exchange(member.client_url, member.context)
             print(f"{release}, {size} instances ({results.kind}), {members} members: start", file=sys.stderr)
             start = scenario.start()
             print(f"  {start}", file=sys.stderr)

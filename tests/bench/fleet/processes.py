@@ -6,11 +6,14 @@ import os
 import queue
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+
+from tests.bench.fleet import handshakes
 
 WAIT_SECONDS_MAX = 600.0
 
@@ -45,8 +48,11 @@ class Fleet:
         self.last_sender = 0
         self._readers: list[threading.Thread] = []
         self.processes: list[subprocess.Popen[str]] = []
+        self._directory = tempfile.TemporaryDirectory(prefix="fleet-")
+        self._handshakes_file = Path(self._directory.name, "handshakes")
+        self._handshakes_file.touch()
         for number in range(processes):
-            command = [sys.executable, "-P", *program]
+            command = [sys.executable, "-P", handshakes.__file__, str(self._handshakes_file), *program]
             # In a session of its own, as on a machine of its own. It exits when its input closes.
             process = subprocess.Popen(
                 command,
@@ -88,6 +94,10 @@ class Fleet:
             del times[:count]
         return last
 
+    def handshakes(self) -> handshakes.Handshakes:
+        """Return the numbers of TLS handshakes of all processes so far."""
+        return handshakes.read_counts(self._handshakes_file)
+
     def forget(self) -> None:
         """Discard the events so far."""
         while not self._events.empty():
@@ -102,3 +112,4 @@ class Fleet:
             reader.join()
             with process:  # closes the pipes
                 process.wait()
+        self._directory.cleanup()

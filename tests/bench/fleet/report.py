@@ -21,11 +21,16 @@ FAILURE_LABELS = {
 }
 
 RECOVERY_LABELS = {
-    "ready": "the restarted members are ready",
-    "works": "the fleet works",
-    "resumed": "every watch has resumed",
-    "cpu": "the server's CPU time",
-    "client_cpu": "the clients' CPU time",
+    "ready": ("the restarted members are ready", "{:.1f} s"),
+    "works": ("the fleet works", "{:.1f} s"),
+    "resumed": ("every watch has resumed", "{:.1f} s"),
+    "cpu": ("the server's CPU time", "{:.1f} s"),
+    "cpu_ms_per_instance": ("the server's CPU time per instance", "{:.1f} ms"),
+    "client_cpu": ("the clients' CPU time", "{:.1f} s"),
+    "handshakes_started": ("TLS handshakes started per instance", "{:.2f}"),
+    "handshakes_completed": ("TLS handshakes completed per instance", "{:.2f}"),
+    "handshakes_abandoned": ("TLS handshakes abandoned per instance", "{:.2f}"),
+    "requests": ("requests per instance, without renewals", "{:.1f}"),
 }
 
 START_LABELS = {
@@ -68,6 +73,7 @@ class Results:
     release: str
     kind: str
     size: int
+    key_exchange: str = ""
     start: Start | None = None
     costs: Costs | None = None
     lock_seconds: float | None = None
@@ -85,13 +91,13 @@ class Results:
 
     def cells(self) -> dict[str, str]:
         """Return the formatted figures by label."""
-        cells = {}
+        cells = {"the key exchange of TLS": self.key_exchange} if self.key_exchange else {}
         for failure, recoveries in self.recoveries.items():
             cells[f"{FAILURE_LABELS[failure]}: leases lost"] = f"{self.lost(failure)} in {len(recoveries)} runs"
-            for figure, label in RECOVERY_LABELS.items():
-                cells[f"{FAILURE_LABELS[failure]}: {label}"] = f"{self.median(failure, figure):.1f} s"
+            for figure, (label, form) in RECOVERY_LABELS.items():
+                cells[f"{FAILURE_LABELS[failure]}: {label}"] = form.format(self.median(failure, figure))
         for failure in self.collapses:
-            cells[f"{FAILURE_LABELS[failure]}: {RECOVERY_LABELS['works']}"] = f"not in {WAIT_SECONDS_MAX:.0f} s"
+            cells[f"{FAILURE_LABELS[failure]}: {RECOVERY_LABELS['works'][0]}"] = f"not in {WAIT_SECONDS_MAX:.0f} s"
         if self.lock_seconds is not None:
             cells[f"a dead holder's lock with a TTL of {TTL_SECONDS} s is free"] = f"{self.lock_seconds:.1f} s"
         for figures, labels in ((self.start, START_LABELS), (self.costs, COST_LABELS)):
@@ -137,7 +143,7 @@ def _targets(results: Results, columns: list[Results]) -> Iterator[tuple[str, fl
         if is_compared and "restart" in earlier.recoveries.keys() & results.recoveries.keys():
             for figure in ("works", "cpu"):
                 ratio = results.median("restart", figure) / earlier.median("restart", figure)
-                yield f"{RECOVERY_LABELS[figure]}, relative to {earlier.release}", ratio, RESTART_RATIO_MAX
+                yield f"{RECOVERY_LABELS[figure][0]}, relative to {earlier.release}", ratio, RESTART_RATIO_MAX
     if results.costs is not None:
         smallest = min((each for each in columns if each.release == CURRENT), key=lambda each: each.size)
         assert smallest.costs is not None

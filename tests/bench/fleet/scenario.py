@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count
@@ -64,6 +65,14 @@ class Recovery:
         resumed: Seconds until every instance has also resumed all its watches.
         cpu: The CPU seconds of all members until the views have checked their keys, including the members' start.
         client_cpu: The CPU seconds of the instances' processes in the same period.
+        cpu_ms_per_instance: The members' CPU time for each instance.
+        handshakes_started: The TLS handshakes that each instance has started, on average.
+        handshakes_completed: Those of them that it has completed.
+        handshakes_abandoned: Those that it has given up.
+        requests: The messages that the members have received from each instance, without lease renewals. Any rise with
+            the size of the fleet consists of repeated requests. A rolling restart resets the members' counters, so its
+            figure is too low.
+        requests_by_method: The same for each method.
         lost: The number of leases lost.
     """
 
@@ -72,6 +81,12 @@ class Recovery:
     resumed: float
     cpu: float
     client_cpu: float
+    cpu_ms_per_instance: float
+    handshakes_started: float
+    handshakes_completed: float
+    handshakes_abandoned: float
+    requests: float
+    requests_by_method: dict[str, float]
     lost: int = 0
 
 
@@ -141,21 +156,45 @@ class Scenario(ABC):
         probe = next(self._probes)
         cpu_before = cluster_cpu_seconds(self._cluster)
         client_cpu_before = self._client_cpu_seconds()
+        handshakes_before = self._fleet.handshakes()
+        requests_before = {member.pid: Counters(member).requests() for member in running(self._cluster)}
+        polls_before = self._polls
         began = time.monotonic()
         with failure(self._cluster):
             ready = time.monotonic()
+            # Unlike the probe's writes, a read is resent if it goes to the connection of the failed member.
+            self._poll("probe")
             works = self._wait_until_working(probe)
             resumed = self._watchers_at_start * RESUMED_SHARE
             wait_for_each(["the fleet"], lambda _: self._watchers() >= resumed, "lacks watches", POLL_SECONDS)
             resumed_at = time.monotonic()
             time.sleep(RECHECK_SECONDS_MAX)  # Views check their keys after a random delay, which is part of the cost.
+            cpu = cluster_cpu_seconds(self._cluster) - cpu_before
+            handshakes = self._fleet.handshakes()
+            started = (handshakes.started - handshakes_before.started) / self._size
+            completed = (handshakes.completed - handshakes_before.completed) / self._size
+            requests = self._requests_since(requests_before, self._polls - polls_before)
             return Recovery(
-                ready - began,
-                works - began,
-                resumed_at - began,
-                cluster_cpu_seconds(self._cluster) - cpu_before,
-                self._client_cpu_seconds() - client_cpu_before,
+                ready=ready - began,
+                works=works - began,
+                resumed=resumed_at - began,
+                cpu=cpu,
+                client_cpu=self._client_cpu_seconds() - client_cpu_before,
+                cpu_ms_per_instance=1000 * cpu / self._size,
+                handshakes_started=started,
+                handshakes_completed=completed,
+                handshakes_abandoned=started - completed,
+                requests=sum(requests.values()),
+                requests_by_method=requests,
             )
+
+    def _requests_since(self, before: dict[int, Counter[str]], polls: int) -> dict[str, float]:
+        """Return each method's requests per instance, given the members' earlier counts by their process ids."""
+        requests: Counter[str] = Counter()
+        for member in running(self._cluster):
+            requests += Counters(member).requests() - before.get(member.pid, Counter())
+        requests -= Counter(Range=polls, LeaseKeepAlive=requests["LeaseKeepAlive"])
+        return {method: count / self._size for method, count in requests.most_common()}
 
     def _client_cpu_seconds(self) -> float:
         return sum(cpu_seconds(process.pid) for process in self._fleet.processes)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import signal
 import threading
 import time
 import urllib.request
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 
@@ -39,7 +41,8 @@ class Counters:
     def __init__(self, node: ServerProcess) -> None:
         url = f"{node.client_url}/metrics"
         with urllib.request.urlopen(url, timeout=WAIT_SECONDS_MAX, context=node.context) as response:
-            self._lines = response.read().decode().splitlines()
+            self._text = response.read().decode()
+        self._lines = self._text.splitlines()
         self.at = time.monotonic()
         self.cpu = cpu_seconds(node.pid)
         self.received = self._total("grpc_server_msg_received_total")
@@ -52,6 +55,11 @@ class Counters:
     def received_by(self, method: str) -> float:
         """Return the number of one method's request messages."""
         return self._total("grpc_server_msg_received_total", f'grpc_method="{method}"')
+
+    def requests(self) -> Counter[str]:
+        """Return the number of request messages of each method."""
+        methods = set(re.findall(r'grpc_method="(\w+)"', self._text))
+        return Counter({method: round(self.received_by(method)) for method in methods})
 
     def _total(self, name: str, label: str = "") -> float:
         return sum(float(line.split()[-1]) for line in self._lines if line.startswith(name) and label in line)
