@@ -72,8 +72,9 @@ RESTART_DIAL_TIMEOUTS = 3
 all its clients in order. One that gave up would rejoin that queue at its end, and could lose its leases there."""
 
 ACCEPTED_DIAL_TIMEOUTS_MAX = 8
-"""Each time that all endpoints time out, the next connections may wait twice as long in their servers' accept queues,
-up to this many dial timeouts. Otherwise a slow server spends its time on connections that a fleet has given up."""
+"""Each time that most endpoints time out and none connects, the next connections may wait twice as long in their
+servers' accept queues, up to this many dial timeouts. Otherwise a slow server spends its time on connections that a
+fleet has given up."""
 
 SPARE_SECONDS = 30.0
 """How long an unused connection stays open; longer if it has calls in flight."""
@@ -232,7 +233,9 @@ class Pool:
 
         server = await first_to_connect(candidates, open_connection, keep_as_spare, record_failure)
         if len(candidates) == len(self._servers):  # Otherwise this is a hedge, and the active server is left out.
-            has_timed_out = server is None and set(causes) == {TimeoutError}
+            # A failed member refuses connections, while the others queue its clients. As long as most members keep the
+            # client waiting, the rest have no quorum, so there is no hurry to try them again.
+            has_timed_out = server is None and 2 * causes.count(TimeoutError) > len(causes)
             self._rounds_timed_out = self._rounds_timed_out + 1 if has_timed_out else 0
         if server is None:
             explained = (ssl.SSLError, ClosedAfterHandshakeError, LookupTimeoutError)
