@@ -23,7 +23,7 @@ import orjson
 
 from kvserver.errors import Code
 from recipes._base.arguments import unique_owner
-from recipes._base.lifecycle import first_of
+from recipes._base.lifecycle import ClosedError, first_of
 from recipes._base.loggers import get_logger
 from recipes._base.problem import Problem
 from recipes._core.leases.record_writer import RecordWriter
@@ -43,6 +43,9 @@ logger = get_logger(__name__)
 
 WRITE_INTERVAL_SECONDS = 5.0
 """The shortest time between two changes of a record, so that flapping problems do not load the cluster."""
+
+RECONNECT_WAIT_SECONDS = 60.0
+"""How long a record waits for a connection before it checks whether there is still a problem to store."""
 
 STORED_PROBLEMS_MAX = 20
 """A record has only the oldest problems of a process."""
@@ -87,6 +90,9 @@ class ProblemRecord:
         writer = _writer(self._client, self._service)
         while True:
             await self._wait_until(bool)
+            await self._wait_out_outage()
+            if not self._current():
+                continue
             sessions = ExclusiveSessionSource(self._client, self._ttl)
             try:
                 maintaining = writer.maintain(sessions, self._write, self._wait_for_change)
@@ -94,6 +100,20 @@ class ProblemRecord:
             finally:
                 with past_deadline(True):  # an unreachable cluster must not delay the shutdown
                     await sessions.close()
+            await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+
+    async def _wait_out_outage(self) -> None:
+        """If the client is disconnected, wait until it has reconnected and the outage's problems have had time to end.
+
+        Otherwise every instance of a fleet would be granted a lease, and open a connection to renew it, just when the
+        members are busiest, in order to store a problem that is about to end.
+        """
+        channel = self._client._core.channel
+        while channel.is_disconnected and self._current():
+            try:
+                await channel.connection(RECONNECT_WAIT_SECONDS)
+            except (ClientError, ClosedError) as error:
+                logger.debug("service %s: the problem record waits for a connection: %s", self._service, error)
             await asyncio.sleep(WRITE_INTERVAL_SECONDS)
 
     async def _write(self, session: Session | None) -> None:
