@@ -160,6 +160,7 @@ etcd_debugging_lease_granted_total counter Leases that were created.
 etcd_debugging_lease_revoked_total counter Leases that were ended.
 etcd_debugging_lease_renewed_total counter Lease keep-alives that this member handled as leader.
 etcd_debugging_server_lease_expired_total counter Leases whose TTL ran out.
+kvserver_lease_expiry_delay_seconds_total counter Time for which this member, as leader, delayed lease expiry because clients were waiting for TLS handshakes.
 grpc_server_started_total{grpc_type,grpc_service,grpc_method} counter Calls that began, by method.
 grpc_server_handled_total{grpc_type,grpc_service,grpc_method,grpc_code} counter Calls that ended, by method and status code.
 grpc_server_handling_seconds{grpc_type,grpc_service,grpc_method} histogram Response latency of unary RPCs in seconds, with --metrics=extensive.

@@ -102,3 +102,38 @@ async def test_handshake_throttle_fails_only_the_client_whose_step_failed() -> N
     clients = [throttle.take(step, in_progress=False) for step in (fail, fail, lambda: None)]
     outcomes = await asyncio.gather(*clients, return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [ConnectionResetError, ConnectionResetError, type(None)]
+
+
+@pytest.mark.parametrize(("waited", "expected"), [(0.6, True), (0.4, False)])
+async def test_backlog_is_a_new_handshake_that_has_waited_long(waited: float, expected: bool) -> None:
+    now = 0.0
+    throttle = HandshakeThrottle(asyncio.get_running_loop(), lambda: now)
+    seen = []
+
+    def slow_step() -> None:
+        nonlocal now
+        now += waited
+        seen.append(throttle.has_backlog())
+
+    steps = (lambda: None, slow_step, lambda: None)
+    await asyncio.gather(*(throttle.take(step, in_progress=False) for step in steps))
+    assert seen == [expected]
+    assert not throttle.has_backlog()
+
+
+async def test_queue_that_is_never_empty_but_moves_quickly_is_no_backlog() -> None:
+    now = 0.0
+    throttle = HandshakeThrottle(asyncio.get_running_loop(), lambda: now)
+    seen = []
+
+    def step() -> None:
+        nonlocal now
+        now += 0.02
+        seen.append(throttle.has_backlog())
+
+    async def connect_repeatedly() -> None:
+        for _ in range(50):
+            await throttle.take(step, in_progress=False)
+
+    await asyncio.gather(*(connect_repeatedly() for _ in range(5)))
+    assert seen == [False] * 250

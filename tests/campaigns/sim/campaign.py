@@ -30,6 +30,7 @@ FAULTS = (
     "fenced",
     "clock rate",
     "clock jump",
+    "backlog",
     "snapshot received",
     "move_leader",
     "replace",

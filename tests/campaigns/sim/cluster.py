@@ -239,6 +239,7 @@ class Cluster:
         with (
             mock.patch.object(limits, "RAFT_LOG_SLACK_ENTRIES", 8),
             mock.patch.object(limits, "LEASE_GRACE_SECONDS", GRACE_SECONDS),
+            mock.patch.object(limits, "EXPIRY_PAUSE_SECONDS_MAX", 10.0),  # so that delays reach it during the storm
             mock.patch.object(compaction, "SLICE_RECORDS", 2),  # so that much happens between its steps
             ExitStack() as patches,
         ):

@@ -6,6 +6,7 @@ import errno
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from kvserver import limits
 from kvserver.errors import StartupError
 from tests.support.simfs import Fault, Loss
 
@@ -47,6 +48,7 @@ class FaultInjector:
             (options.memberships, cluster.operator.replace),
             (options.sizes, cluster.operator.resize),
             (options.double_resizes, self.resize_during_pause),
+            (options.backlogs, self.backlog),
         ):
             if rate:
                 self._again(rate, strike)
@@ -122,6 +124,20 @@ class FaultInjector:
             seconds = self._world.between(0.1, 8)
             self._world.note("pause", host.name, seconds)
             host.process.pause(seconds)
+
+    def backlog(self) -> None:
+        """Let a member report a backlog of TLS handshakes for a while, which may delay the expiry of leases."""
+        host = self._any()
+        until = self._world.now + self._world.between(0.1, 20)
+        self._world.note("backlog", host.name, until)
+
+        def report() -> None:
+            if host.process is not None:
+                host.process.run(host.process.engine.backlog_reporter.report)
+            if self._world.now < until and not self._over:
+                self._world.after(limits.TLS_BACKLOG_SECONDS, report)
+
+        report()
 
     def resize_during_pause(self) -> None:
         """Change two members while one is paused, so that it receives the changes together."""

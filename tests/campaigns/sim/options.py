@@ -55,6 +55,8 @@ class Options:
     clones: float = 0.0
     clock_rates: float = 0.0
     clock_jumps: float = 0.0
+    backlogs: float = 0.0
+    """That clients queue for their TLS handshakes at a member."""
     compactions: float = 4.0
     snapshots: float = 2.0
     transfers: float = 0.0
@@ -117,4 +119,5 @@ class Options:
             rollbacks=often(0, 4),
             clones=often(0, 2),
             double_resizes=often(0, 6),
+            backlogs=often(4, 10),
         )
