@@ -59,7 +59,8 @@ PUBLISH = Quote("messages from one publisher", "coordination", "pub/sub: one pub
 GROUP = Quote("a consumer group's backlog of 10,000", "coordination", "pub/sub: group, backlog of 10,000", NATS)
 TASKS = Quote("empty tasks on two workers", "peers", "empty tasks, two workers", "Dramatiq, tuned")
 
-HEADLINES = (PUTS, LOCK, SECURED_LOCK, SETTING, DISCOVERY, ELECTION, PUBLISH, GROUP, TASKS)
+HEADLINES = (PUTS, SECURED_LOCK, DISCOVERY, GROUP, TASKS)
+"""The README's rows. They must include the one with TLS, and the one with our worst ratio."""
 
 THREE_MEMBERS = (
     PUTS,

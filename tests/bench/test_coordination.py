@@ -33,7 +33,7 @@ def test_tables_show_each_peers_best_median_and_keep_the_other_headlines(
     nats = {"push": [[100, 1, 1], [200, 1, 1], [9000, 1, 1]], "pull": [[1000, 1, 0]]}
     results = {"kvserver": {"": [[500, 1, 0.5]]}, "NATS JetStream": nats}
     recipes = {
-        "pub/sub: one publisher": {"is_latency": False, "results": results},
+        "pub/sub: group, backlog of 10,000": {"is_latency": False, "results": results},
         "hot reload: change": {"is_latency": True, "results": results},
     }
     tasks = {"empty": [[3000, 1, 1]], "empty, Dramatiq tuned": [[2000, 1, 1]]}
@@ -47,9 +47,12 @@ def test_tables_show_each_peers_best_median_and_keep_the_other_headlines(
     others = write(peers=tasks)["headlines"]
     assert others[0].startswith("| empty tasks on two workers |")
     written = write(coordination=recipes)
-    assert written["headlines"] == ["| messages from one publisher | 1 | 500/s | NATS JetStream | 0.50 |", *others]
+    assert written["headlines"] == [
+        "| a consumer group's backlog of 10,000 | 1 | 500/s | NATS JetStream | 0.50 |",
+        *others,
+    ]
     assert written["coordination"] == [
-        "| pub/sub: one publisher | NATS JetStream, pull | 500 | 1,000 | 0.50 |",
+        "| pub/sub: group, backlog of 10,000 | NATS JetStream, pull | 500 | 1,000 | 0.50 |",
         "| hot reload: change | NATS JetStream, pull | 2.00 ms | 1.00 ms | 0.50 |",
     ]
     assert write(peers=tasks) == write(coordination=recipes) == written

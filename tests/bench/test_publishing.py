@@ -61,8 +61,9 @@ def test_the_readme_and_the_manual_quote_the_recorded_results() -> None:
 
 @pytest.mark.parametrize("name", ["headlines", "one-member"])
 def test_a_summary_changes_only_when_all_its_rows_are_of_one_version(name: str) -> None:
-    row = {"is_latency": True, "results": {"kvserver": {"": [[500, 1, 1]]}, "ZooKeeper": {"": [[250, 1, 1]]}}}
-    first, second = summaries.DISCOVERY.row, summaries.ELECTION.row
+    peers = {peer: {"": [[250, 1, 1]]} for peer in (summaries.ZOOKEEPER, summaries.NATS)}
+    row = {"is_latency": True, "results": {"kvserver": {"": [[500, 1, 1]]}, **peers}}
+    first, second = summaries.DISCOVERY.row, summaries.GROUP.row
     places = write({}, "1.0", coordination={first: row, second: row})
     assert places[name].count("1.0") == 1
     places = write(places, "2.0", coordination={first: row}, scope=f'"{first}"')

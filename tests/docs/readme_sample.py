@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, NamedTuple
+from urllib.request import urlopen
 
 from tests.docs.pages import CODE, ROOT
 from tests.support.embedded import end_servers, server_pid
@@ -26,14 +27,15 @@ class RunningSample(NamedTuple):
 
 @contextmanager
 def running_sample(directory: Path, environment: Mapping[str, str], seconds: int = 60) -> Iterator[RunningSample]:
-    """Follow the README in an empty directory, with the ``kvctl`` on the environment's ``PATH``.
+    """Follow the README in an empty directory, with the ``python`` and ``kvctl`` on the environment's ``PATH``.
 
     Each step may take ``seconds``. The background commands and the embedded server are killed when the block ends.
     """
     blocks = CODE.findall((ROOT / "README.md").read_text())
     [sample] = [code for kind, code in blocks if kind == "python"]
     (directory / "greeter.py").write_text(sample)
-    [session] = [code.replace("8001", str(free_port())) for _, code in blocks if "kvctl serve" in code]
+    [session] = [code for _, code in blocks if "python greeter.py" in code]
+    session = session.replace("8000", "{0}").replace("8001", "{1}").format(free_port(), free_port())
     (export, _), (serve, leading), (register, discovered), *others = re.findall(r"(?m)^(.*?)(?: &)? +# (.*)", session)
     endpoint = export.removeprefix("export KVCTL_ENDPOINTS=")
     data_dir = (directory / endpoint.removeprefix("embedded:")).resolve()
@@ -61,7 +63,12 @@ def running_sample(directory: Path, environment: Mapping[str, str], seconds: int
         start(register)
         expect(discovered)
         for command, comment in others:
-            subprocess.run(shlex.split(command), cwd=directory, env=environment, check=True, timeout=seconds)
-            if "publish" in command:
-                expect(comment)
+            if command.startswith("curl -X POST "):
+                promised_response, line = comment.split("; ")
+                # The main test suite must not need curl.
+                with urlopen(command.split()[-1], data=b"", timeout=seconds) as response:
+                    assert response.read().decode() == f"{promised_response}\n"
+                expect(line)
+            else:
+                subprocess.run(shlex.split(command), cwd=directory, env=environment, check=True, timeout=seconds)
         yield RunningSample(program_pid, server_pid(data_dir), output())

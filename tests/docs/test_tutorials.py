@@ -163,7 +163,7 @@ async def test_tutorial_code_blocks_and_commands_print_the_documented_output(
 def test_readme_sample_uses_all_five_recipes(tmp_path: Path) -> None:
     with running_sample(tmp_path, os.environ) as sample:
         output = [shape(line) for line in sample.output]
-    assert output == ["leading", "kitchen at #.#.#.#:#", "Hello, Ada Lovelace", "Welcome, Bob"]
+    assert output == ["leading", "kitchen at #.#.#.#:#", "seated Ada", "seated Bob"]
 
 
 def test_landing_page_shows_the_tested_sample_of_the_readme() -> None:
