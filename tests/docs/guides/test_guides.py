@@ -168,6 +168,9 @@ def test_manuals_steps_give_an_application_a_role_that_allows_only_its_own_keys(
     reader.follow("deploy-a-cluster#deploy-with-systemd")
     desk.write("/root/shop.py", "from recipes.sync import Service\nsvc = Service('shop')\n")
     reader.follow("deploy-a-cluster#connect-your-application")
+    old_certificate = desk.run("cat $KVCTL_CERT")
+    reader.follow("deploy-a-cluster#renew-a-client-certificate")
+    assert desk.run("cat $KVCTL_CERT") != old_certificate
     reader.follow("deploy-a-cluster#save-a-backup")
     reader.site["node1"].run("kvctl snapshot status backup.db; ls authorities/*; systemctl stop kvserver")
     desk.until("kvctl put sold/pen 1; kvctl topics publish orders pen-1")

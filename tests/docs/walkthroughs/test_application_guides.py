@@ -36,11 +36,14 @@ def test_guide_to_fastapi_with_a_database(tmp_path: Path) -> None:
     follow("how-to/fastapi-with-a-database.md", tmp_path)
 
 
-def test_web_application_with_all_five_recipes(tmp_path: Path) -> None:
+def test_tornado_application_with_all_five_recipes_runs_and_passes_its_tests(tmp_path: Path) -> None:
     discovery = (ROOT / "docs/tutorials/discover-services.md").read_text()
     payments = next(block["code"] for block in LABELLED.finditer(discovery) if block["label"] == "payments.py")
     (tmp_path / "payments.py").write_text(payments)
-    follow("which-api.md", tmp_path)
+    page = with_free_ports((ROOT / "docs/which-api.md").read_text())
+    with closing(Walkthrough(tmp_path)) as reader:
+        reader.read(f"export ASYNC_TEST_TIMEOUT=60\n{page}")  # tornado.testing allows a test only five seconds
+        reader.finish()
 
 
 def test_strict_mypy_rejects_exactly_the_marked_lines_of_the_typing_sample(tmp_path: Path) -> None:
