@@ -29,7 +29,7 @@ async def main(kv: Client) -> None:
             for cron in schedulers:
                 cron.stop()
 
-    await asyncio.gather(*(cron.run(report) for cron in schedulers))
+    await asyncio.gather(*(cron.run(report, timeout=60) for cron in schedulers))
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ async def balance(kv: Client, name: str) -> int:
 async def transfer(kv: Client, source: str, target: str) -> None:
     """Move one coin while both accounts are locked."""
     async with MultiLock(
-        kv, [f"examples/accounts/{source}", f"examples/accounts/{target}"]
+        kv, [f"examples/accounts/{source}", f"examples/accounts/{target}"], timeout=60
     ) as held:
         debited, credited = await balance(kv, source), await balance(kv, target)
         await kv.txn(

@@ -26,7 +26,8 @@ async def version(kv: Client) -> str:
 async def main(kv: Client) -> None:
     """Read with two readers, then write."""
     await kv.put(KEY, "1")
-    one, other = RWLock(kv, "examples/rwlock"), RWLock(kv, "examples/rwlock")
+    one = RWLock(kv, "examples/rwlock", timeout=30)
+    other = RWLock(kv, "examples/rwlock", timeout=30)
 
     async with one.read_lock(), other.read_lock():
         print(f"two readers hold the lock and see version {await version(kv)}")

@@ -17,7 +17,7 @@ from recipes import Client, Semaphore
 
 async def main(kv: Client) -> None:
     """Request three permits of a semaphore that has two."""
-    first, second, third = (Semaphore(kv, "examples/semaphore", 2, ttl=10) for _ in range(3))
+    first, second, third = (Semaphore(kv, "examples/semaphore", 2, timeout=30) for _ in range(3))
     async with first:
         async with second:
             print("downloads 1 and 2 are running")

@@ -74,6 +74,7 @@ async def subscriber(svc: Service, name: str) -> None:
 
 async def app(svc: Service, name: str) -> None:
     """Hot-reload the settings."""
+    # In production, also pass cache=, or a process that starts during an outage uses the default.
     settings = svc.config("config/app", Settings, default=Settings())
 
     @settings.on_change("pool_size")

@@ -2,6 +2,8 @@
 #
 #     kvserver token create --new | kubectl create secret generic kvserver-token --from-file=join.token=/dev/stdin
 #     kubectl apply --filename examples/deploy/kubernetes.yaml
+#
+# These members take no backups by themselves. That guide shows how to take one.
 
 # The client Service, which routes to ready members.
 apiVersion: v1

@@ -43,7 +43,7 @@ class RWLock:
 
     ::
 
-        table = RWLock(kv, "locks/users")
+        table = RWLock(kv, "locks/users", timeout=30)
         async with table.read_lock():
             users = await kv.range("users/", prefix=True)
         async with table.write_lock() as held:

@@ -36,7 +36,7 @@ class RWLock(BlockingProxy):
 
     ::
 
-        table = RWLock(kv, "locks/users")
+        table = RWLock(kv, "locks/users", timeout=30)
         with table.read_lock():
             users = kv.range("users/", prefix=True)
         with table.write_lock() as held:

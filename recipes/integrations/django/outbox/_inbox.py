@@ -37,7 +37,7 @@ class Inbox:
 
         inbox = Inbox(svc, strict=True)
 
-        @svc.subscribe("orders", max_tries=None)
+        @svc.subscribe("orders", group="loyalty", replay=True, max_tries=None, timeout=60)
         def record(event: OrderPlaced, delivery: Delivery) -> None:
             with transaction.atomic():
                 if inbox.claim(delivery):
