@@ -34,7 +34,7 @@ def running_sample(directory: Path, environment: Mapping[str, str], seconds: int
     blocks = CODE.findall((ROOT / "README.md").read_text())
     [sample] = [code for kind, code in blocks if kind == "python"]
     (directory / "greeter.py").write_text(sample)
-    [session] = [code for _, code in blocks if "python greeter.py" in code]
+    session = "".join(code for kind, code in blocks if kind == "shell" and "greeter" in code)
     session = session.replace("8000", "{0}").replace("8001", "{1}").format(free_port(), free_port())
     (export, _), (serve, leading), (register, discovered), *others = re.findall(r"(?m)^(.*?)(?: &)? +# (.*)", session)
     endpoint = export.removeprefix("export KVCTL_ENDPOINTS=")
