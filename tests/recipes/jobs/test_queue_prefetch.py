@@ -144,6 +144,7 @@ async def test_no_prefetched_item_starts_after_stop(kv: Client) -> None:
     assert started == ["0"]
 
 
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_stopping_a_queue_worker_just_before_a_job_starts_does_not_use_up_an_attempt(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,7 +160,6 @@ async def test_stopping_a_queue_worker_just_before_a_job_starts_does_not_use_up_
         await asyncio.Event().wait()  # the response is late
 
     monkeypatch.setattr(Claimer, "start", start)
-    monkeypatch.setattr("recipes.client.cancellation.CLEANUP_SECONDS", SECONDS)
     await asyncio.wait_for(queue.run(lambda _: None, prefetch=8, drain=0), SECONDS)
     assert await attempts(queue, 1) == [("retried", 2)]
 
