@@ -1,4 +1,7 @@
-"""A pytest plugin that closes what a test file has opened, and fails if a task or thread of the library remains.
+"""A pytest plugin that keeps a test from affecting later ones through the state of the process.
+
+After each test, it checks the library's process-wide registries (:mod:`tests.support.registries`). After each file, it
+closes what the file has opened, and fails if a task or thread of the library remains.
 
 A service's client and an outbox's background work have no end but that of the process. Left open, they would keep
 dialling the file's stopped server, and log and back off during the tests of later files. The plugin closes those two.
@@ -8,6 +11,7 @@ Anything else that still runs is a fault of the test or of the library.
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 import threading
 from collections.abc import Iterator
@@ -18,6 +22,7 @@ import pytest
 from recipes.client.core import Core
 from recipes.client.event_loops import background, forking, thread_pool
 from recipes.integrations._outbox.background import BackgroundWork
+from tests.support import registries
 from tests.support.waiting import SECONDS_MAX, until
 
 Closable = Core | BackgroundWork
@@ -72,3 +77,24 @@ def _no_leaks() -> Iterator[None]:
         lambda: not running() - running_before,
         lambda: "this file leaves running:\n" + "\n".join(map(repr, running() - running_before)),
     )
+
+
+def _describe(entries: list[str]) -> str:
+    return "this test leaves in process-wide registries:\n" + "\n".join(entries)
+
+
+@pytest.fixture(autouse=True)
+def _no_registry_entries() -> Iterator[None]:
+    """Ends after the test's other fixtures. Entries of earlier tests and of the file's fixtures do not count."""
+    before = registries.entries()
+    yield
+
+    def left() -> list[str]:
+        return [description for key, description in registries.entries().items() if key not in before]
+
+    if found := left():
+        # A broken right must fail its test whether or not a garbage collection would remove it in time.
+        assert not any(description.startswith(registries.BROKEN_RIGHTS) for description in found), _describe(found)
+        # Weak registries drop garbage only when it is collected, and another thread may be about to remove its entry.
+        gc.collect()
+        until(lambda: not left(), lambda: _describe(left()))
