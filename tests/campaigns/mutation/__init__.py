@@ -1,8 +1,9 @@
-"""Mutation testing: how many small bugs in the modules that carry the guarantees do the tests catch?
+"""Mutation testing: how many small bugs in the guarantees' modules, or in changed lines, do the tests catch?
 
-``areas`` names those modules, and ``mutants`` derives the bugs from them with Cosmic Ray's operators. ``line_index``
-records which tests execute each line, and a ``trial`` runs those tests on one mutant, in a ``workspace`` that is a
-copy of the checkout. ``equivalent.toml`` lists the mutants that cannot change behaviour.
+``areas`` names those modules, ``changes`` finds those lines, and ``mutants`` derives the bugs from them with Cosmic
+Ray's operators. ``line_index`` records with ``probes`` which tests execute each line, and a ``trial`` runs those tests
+on one mutant, in a ``workspace`` that is a copy of the checkout. ``outcomes`` keeps the results for later runs.
+``equivalent.toml`` lists the mutants that cannot change behaviour.
 
 Cosmic Ray's own runner is not used, because it runs one fixed command for every mutant, and edits the checkout.
 
@@ -13,13 +14,18 @@ deletes a statement, or applies one of Cosmic Ray's operators. Those negate a co
 swap an operator, skip a loop or disable an exception handler. Log calls, error texts, annotations and constants are not
 changed.
 
-Each mutant gets at most a minute of tests, from the recipes' part of ``make test`` and from all tests of its own
-package, all on kvserver. A test that fails or hangs twice kills the mutant. A survivor that cannot change behaviour is
-*equivalent*, and does not count. Those judgements are model-labelled, and ``tests/campaigns/mutation/equivalent.toml``
-gives the reason for each.
+With ``SINCE``, they are drawn instead from the statements that have changed since a commit, in any function of
+``kvserver`` and ``recipes``. ``areas`` lists the few modules that are left out, with the reasons.
+
+Each mutant gets at most a minute of the tests that execute its statement, all on kvserver. They come from ``make test``
+and from the slow tests of the mutated packages. Those that were committed with the line, or are named after its module,
+run first. A test that fails or hangs twice kills the mutant. A survivor that cannot change behaviour is *equivalent*,
+and does not count. Those judgements are model-labelled, and ``tests/campaigns/mutation/equivalent.toml`` gives the
+reason for each.
 
 ``ONLY`` takes an area, or any part of a mutant's name. The first run records which lines each test executes, which
-takes several minutes. Later runs repeat that only for the test files that a change affects.
+takes several minutes. Later runs repeat that only for the test files that a change affects. An interrupted run resumes
+when the same command is repeated.
 
 The target is 90 %. The scores in ``docs/trust.md`` come from these samples:
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import argparse
 import os
 import sys
+import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from queue import SimpleQueue
@@ -18,47 +18,54 @@ from random import Random
 
 from tests.campaigns.mutation import line_index
 from tests.campaigns.mutation.areas import AREAS, MODULES, ROOT
+from tests.campaigns.mutation.changes import changed_lines, files_written_with
 from tests.campaigns.mutation.line_index import RecordedTest, choose_tests
 from tests.campaigns.mutation.mutants import Mutant, mutants_of
-from tests.campaigns.mutation.trial import find_killer, first_failure
+from tests.campaigns.mutation.outcomes import Outcome, StoredOutcomes
+from tests.campaigns.mutation.trial import find_killer, repeatable_failure
 from tests.campaigns.mutation.workspace import Workspace, exclusive
 from tests.campaigns.summary import print_summary
+from tests.released.checkout import LATEST
 
 SCORE_MIN = 0.9
 
-TEST_PATHS = [
-    "tests/recipes",
-    "tests/lease",
-    "tests/raft",
-    "tests/storage",
-    "tests/mvcc",
-    "tests/auth",
-    "tests/node/test_authorization.py",
-    "tests/node/test_auth_replication.py",
-]
+_UNUSED_TESTS = {
+    "bench",
+    "campaigns",
+    "differential",
+    "docs",
+    "examples",
+    "foreign",
+    "platforms",
+    "released",
+    "support",
+}
+"""These test the tools and the manual, or need programs other than this checkout's."""
+
+TEST_PATHS = sorted(
+    path.relative_to(ROOT).as_posix()
+    for path in (ROOT / "tests").iterdir()
+    if path.match("test_*.py") or (path.is_dir() and path.name not in _UNUSED_TESTS)
+)
 
 EQUIVALENT = Path(__file__).with_name("equivalent.toml")
 
 
-@dataclass(frozen=True)
-class Outcome:
-    """How many tests were chosen for a mutant, and which of them killed it."""
+def select(filters: list[str], count: int, seed: int, changed: dict[str, set[int]] | None = None) -> list[Mutant]:
+    """Return a sample of the mutants that are in one of the named areas, or have one of the texts in their name.
 
-    mutant: Mutant
-    tests: int
-    killer: str | None
-
-
-def select(filters: list[str], count: int, seed: int) -> list[Mutant]:
-    """Return a sample of the mutants that are in one of the named areas, or have one of the texts in their name."""
-
+    Args:
+        changed: Draw from the statements on these lines of these modules, instead of from the areas' modules.
+    """
     population = []
-    for module in MODULES:
+    for module in MODULES if changed is None else changed:
         # Deriving the mutants of all modules takes many seconds.
         if candidates := [text for text in filters if _may_select(text, module)]:
-            mutants = mutants_of(module, (ROOT / module).read_text(encoding="utf-8"))
-            population += [one for one in mutants if any(text in AREAS or text in one.name for text in candidates)]
-    if not population:
+            for mutant in mutants_of(module, (ROOT / module).read_text(encoding="utf-8")):
+                is_in_scope = changed is None or not changed[module].isdisjoint(mutant.lines)
+                if is_in_scope and any(text in AREAS or text in mutant.name for text in candidates):
+                    population.append(mutant)
+    if not population and any(filters):
         raise SystemExit(f"No mutant matches {' or '.join(filters)}. The areas are: {', '.join(AREAS)}.")
     print(f"Drawing {min(count, len(population))} of {len(population)} mutants with seed {seed}.", flush=True)
     # Ranking by name keeps the sample nearly the same when some functions change.
@@ -69,7 +76,7 @@ def select(filters: list[str], count: int, seed: int) -> list[Mutant]:
 def _may_select(text: str, module: str) -> bool:
     """Return False if a filter names another area, or another file."""
     if text in AREAS:
-        return AREAS[text] is MODULES[module]
+        return AREAS[text] is MODULES.get(module)
     stem, suffix, _ = text.partition(".py")
     return not suffix or module.endswith(stem + suffix)
 
@@ -77,23 +84,37 @@ def _may_select(text: str, module: str) -> bool:
 def try_all(
     mutants: list[Mutant], index: list[RecordedTest], workspaces: list[Workspace], seconds_max: float
 ) -> list[Outcome]:
-    """Try one mutant at a time in each workspace."""
+    """Try one mutant at a time in each workspace, unless its outcome is already known."""
+    stored = StoredOutcomes(workspaces[0])
     idle: SimpleQueue[Workspace] = SimpleQueue()
     for workspace in workspaces:
         idle.put(workspace)
 
     def try_one(mutant: Mutant) -> Outcome:
-        tests = choose_tests(index, mutant, seconds_max)
-        workspace = idle.get()
-        try:
-            killer = find_killer(workspace, mutant, tests)
-        finally:
-            idle.put(workspace)
-        print(f"{mutant.name}: {f'killed by {killer}' if killer else 'SURVIVED'}", flush=True)
-        return Outcome(mutant, len(tests), killer)
+        began = time.monotonic()
+        tests = choose_tests(index, mutant, seconds_max, files_written_with(ROOT, mutant.module, mutant.lines))
+        outcome = stored.find(mutant, tests)
+        note = "stored"
+        if outcome is None:
+            workspace = idle.get()
+            try:
+                outcome = Outcome(mutant, len(tests), find_killer(workspace, mutant, tests))
+            finally:
+                idle.put(workspace)
+            stored.add(outcome, tests)
+            note = f"{time.monotonic() - began:.0f} s"
+        print(f"{mutant.name}: {f'killed by {outcome.killer}' if outcome.killer else 'SURVIVED'} ({note})", flush=True)
+        return outcome
 
     with ThreadPoolExecutor(len(workspaces)) as pool:
-        return list(pool.map(try_one, mutants))
+        outcomes = list(pool.map(try_one, mutants))
+    killers = {outcome.killer for outcome in outcomes}
+    if unreliable := repeatable_failure(workspaces[0], [test for test in index if test.node_id in killers]):
+        for outcome in outcomes:
+            if outcome.killer == unreliable:
+                stored.remove(outcome.mutant)
+        sys.exit(f"{unreliable} also fails without a mutant, so its kills prove nothing; see {workspaces[0].log}")
+    return outcomes
 
 
 def report(outcomes: list[Outcome], equivalent: set[tuple[str, str]]) -> bool:
@@ -129,8 +150,11 @@ def read_equivalent() -> set[tuple[str, str]]:
 def main() -> int:
     """Return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.mutation", description=__doc__)
+    parser.add_argument("only", nargs="*", help=f"areas ({', '.join(AREAS)}), or parts of mutants' names")
     parser.add_argument(
-        "only", nargs="*", default=list(AREAS), help=f"areas ({', '.join(AREAS)}), or parts of mutants' names"
+        "--since",
+        metavar="COMMIT",
+        help='mutate the lines of any module that have changed since this commit; "release" means the last release',
     )
     parser.add_argument("--mutants", type=int, default=120, help="the size of the sample (default: %(default)s)")
     parser.add_argument("--seed", type=int, default=0, help="selects the sample (default: %(default)s)")
@@ -142,13 +166,16 @@ def main() -> int:
     options = parser.parse_args()
     if sys.platform != "linux":
         parser.error("this campaign needs Linux")
-    mutants = select(options.only, options.mutants, options.seed)
+    commit = LATEST if options.since == "release" else options.since
+    changed = None if commit is None else changed_lines(ROOT, commit)
+    # The empty text is in every mutant's name.
+    mutants = select(options.only or [""], options.mutants, options.seed, changed)
+    if not mutants:
+        print_summary("no changed line has a mutant")
+        return 0
     workspaces = [Workspace(number) for number in range(options.jobs)]
-    index = line_index.load(workspaces[0], options.tests, options.jobs)
+    index = line_index.load(workspaces[0], options.tests, mutants, options.jobs)
     outcomes = try_all(mutants, index, workspaces, options.seconds)
-    killers = {outcome.killer for outcome in outcomes}
-    if unreliable := first_failure(workspaces[0], [test for test in index if test.node_id in killers]):
-        sys.exit(f"{unreliable} also fails without a mutant, so its kills prove nothing; see {workspaces[0].log}")
     return 0 if report(outcomes, read_equivalent()) else 1
 
 

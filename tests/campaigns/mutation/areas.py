@@ -1,11 +1,24 @@
-"""The modules that carry the guarantees, and the tests that were written for them."""
+"""The modules that can be mutated, those that carry the guarantees, and the tests that were written for them."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
+
+PACKAGES = ("kvserver", "recipes")
+
+_OMITTED = (
+    "*_pb2.py",  # generated
+    "windows*.py",  # the campaign runs on Linux
+    # This code kills processes that it finds in the system's process table, so a mutant could kill unrelated ones.
+    "ctl/process/*.py",
+)
+
+_FURTHER_TESTS = {"integrations": ("tests/recipes/fanout/", "tests/recipes/outbox/")}
+"""The tests of a package that are not in the directory with its name."""
 
 
 @dataclass(frozen=True)
@@ -74,3 +87,20 @@ MODULES = {module: area for area in AREAS.values() for module in area.modules}
 """The area of each module."""
 
 OWN_TESTS = tuple(prefix for area in AREAS.values() for prefix in area.tests)
+
+
+def product_modules(root: Path) -> list[str]:
+    """Return the paths of all modules that can be mutated, relative to ``root``."""
+    paths = (path for package in PACKAGES for path in (root / package).rglob("*.py"))
+    return sorted(path.relative_to(root).as_posix() for path in paths if not any(map(path.match, _OMITTED)))
+
+
+@cache
+def own_tests(module: str) -> tuple[str, ...]:
+    """Return the node id prefixes of the tests that were written for a module's area, or else for its package."""
+    if module in MODULES:
+        return MODULES[module].tests
+    top, package, *_ = module.split("/")
+    parent = "tests/recipes" if top == "recipes" else "tests"
+    mirror = f"{parent}/{package.lstrip('_')}/"
+    return (mirror if (ROOT / mirror).is_dir() else f"{parent}/test_", *_FURTHER_TESTS.get(package, ()))

@@ -1,105 +1,117 @@
-"""Which tests execute each line.
+"""Which tests execute each line, and in which order a mutant's tests should run.
 
-A test file is run again only if it, a module that it executed, or the definition of the areas has changed.
+Each test file has a stored record. The file runs again only if it or a function that it executed has changed, or if its
+slow tests are needed for the first time.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import zlib
+from base64 import b64decode
+from collections import defaultdict
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cache
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.campaigns.mutation.areas import AREAS, MODULES
+from tests.campaigns.mutation import probe_map
+from tests.campaigns.mutation.areas import own_tests
 from tests.campaigns.mutation.mutants import Mutant
-from tests.campaigns.mutation.workspace import HOME, Workspace
+from tests.campaigns.mutation.probes import Probes
+from tests.campaigns.mutation.workspace import HOME, Workspace, write_atomically
 
-STORED = HOME / "lines.json"
+STORED = HOME / "records"
 
 PENALTY = 5
-"""A test that is less likely to kill a mutant is ranked as if it took this many times as long."""
+"""For each step of distance from a mutant, a test is ranked as if it took this many times as long."""
+
+FILE_SECONDS = 0.25
+"""An estimate of what it costs to import a test file and to start its server."""
+
+BATCH_FILES = 12
+"""How many files one run of pytest records. An interrupted campaign keeps the records of its finished batches."""
 
 
 @dataclass(frozen=True)
 class RecordedTest:
-    """A test that passes on the unchanged code."""
+    """A test that passes on the unchanged code, and the mutants' lines that it executes, by module."""
 
     node_id: str
     seconds: float
-    starts_programs: bool
     lines: dict[str, list[int]]
 
     @property
     def file(self) -> str:
         return self.node_id.partition("::")[0]
 
-    def is_written_for(self, mutant: Mutant) -> bool:
-        """Return whether the test belongs to the mutant's area."""
-        return self.node_id.startswith(MODULES[mutant.module].tests)
-
     def reaches(self, mutant: Mutant) -> bool:
-        """Return whether the test is known to execute the changed statement."""
+        """Return whether the test executes the changed statement."""
         return any(line in mutant.lines for line in self.lines.get(mutant.module, ()))
 
-    def is_likely_to_kill(self, mutant: Mutant) -> bool:
-        return self.is_written_for(mutant) and self.reaches(mutant)
+    def distance(self, mutant: Mutant, written_with: frozenset[str]) -> int:
+        """Return 0 if the test was probably written for the mutant's code, 1 if for its package, and otherwise 2."""
+        if self.file in written_with:
+            return 0
+        if not self.file.startswith(own_tests(mutant.module)):
+            return 2
+        return 0 if PurePosixPath(mutant.module).stem.lstrip("_") in PurePosixPath(self.file).stem else 1
 
-    def may_reach(self, mutant: Mutant) -> bool:
-        """Return whether the test may execute the statement although that was not recorded."""
-        enters_coroutine = any(line in mutant.coroutine_lines for line in self.lines.get(mutant.module, ()))
-        return self.is_written_for(mutant) and (self.starts_programs or enters_coroutine)
 
+def choose_tests(
+    index: list[RecordedTest], mutant: Mutant, seconds_max: float, written_with: frozenset[str] = frozenset()
+) -> list[RecordedTest]:
+    """Return the tests that reach a mutant, nearest and quickest first, as far as they fit into the time.
 
-def choose_tests(index: list[RecordedTest], mutant: Mutant, seconds_max: float) -> list[RecordedTest]:
-    """Return the tests that reach a mutant, quickest first, as far as they fit into the time."""
-
-    def cost(test: RecordedTest) -> float:
-        return test.seconds if test.is_likely_to_kill(mutant) else test.seconds * PENALTY
-
-    candidates = [test for test in index if test.reaches(mutant) or test.may_reach(mutant)]
+    Args:
+        written_with: The files that were changed together with the mutant's line.
+    """
+    distances = {test.node_id: test.distance(mutant, written_with) for test in index if test.reaches(mutant)}
+    candidates = [test for test in index if test.node_id in distances]
     chosen = []
-    for test in sorted(candidates, key=cost):
-        if test.seconds <= seconds_max:
-            seconds_max -= test.seconds
+    files = set()
+    for test in sorted(candidates, key=lambda test: (FILE_SECONDS + test.seconds) * PENALTY ** distances[test.node_id]):
+        seconds = test.seconds if test.file in files else FILE_SECONDS + test.seconds
+        if seconds <= seconds_max:
+            seconds_max -= seconds
             chosen.append(test)
+            files.add(test.file)
     return chosen
 
 
-def load(workspace: Workspace, paths: list[str], jobs: int) -> list[RecordedTest]:
-    """Return the tests under some paths, after recording those that are not known yet."""
+def load(workspace: Workspace, paths: list[str], mutants: list[Mutant], jobs: int) -> list[RecordedTest]:
+    """Return the tests under some paths, after recording those that are not known yet.
 
-    @cache
-    def fingerprint(file: str) -> str:
-        path = workspace.root / file
-        return hashlib.sha256(path.read_bytes()).hexdigest() if path.exists() else ""
-
-    def is_current(file: str) -> bool:
-        if file not in stored or stored[file].get("areas") != areas:
-            return False
-        return all(fingerprint(name) == old for name, old in stored[file]["sources"].items())
-
-    # The areas decide which modules are traced, and which slow tests run. A record says nothing about other areas.
-    areas = hashlib.sha256(repr(AREAS).encode()).hexdigest()
-    stored = json.loads(STORED.read_text()) if STORED.exists() else {}
+    Slow tests are recorded only in the files that were written for the mutants' packages.
+    """
+    probes = Probes(workspace.root)
+    records = _Records(workspace, probes)
     files = [file for path in paths for file in _test_files(workspace.root, path)]
-    if outdated := [file for file in files if not is_current(file)]:
-        print(f"Recording the lines that {len(outdated)} test files execute.", flush=True)
-        recorded = _record(workspace, outdated, jobs)
-        for file in outdated:
-            tests = {name: test for name, test in recorded.items() if name.startswith(f"{file}::")}
-            sources = {file, *(module for test in tests.values() for module in test["lines"])}
-            stored[file] = {"areas": areas, "sources": {name: fingerprint(name) for name in sources}, "tests": tests}
-        STORED.write_text(json.dumps(stored))
-    return [
-        RecordedTest(name, test["seconds"], test["starts_programs"], test["lines"])
-        for file in files
-        for name, test in stored[file]["tests"].items()
-        if test["has_passed"]
-    ]
+    own_prefixes = tuple({prefix for mutant in mutants for prefix in own_tests(mutant.module)})
+    outdated: dict[bool, list[str]] = {True: [], False: []}
+    for file in files:
+        with_slow = file.startswith(own_prefixes)
+        if not records.is_current(file, with_slow=with_slow):
+            outdated[with_slow].append(file)
+    if count := sum(map(len, outdated.values())):
+        print(f"Recording the lines that {count} test files execute.", flush=True)
+        with probes.installed(), ThreadPoolExecutor(jobs) as pool:
+            batches = [
+                pool.submit(records.update, group[start : start + BATCH_FILES], with_slow=with_slow)
+                for with_slow, group in outdated.items()
+                for start in range(0, len(group), BATCH_FILES)
+            ]
+            try:
+                for batch in batches:
+                    batch.result()
+            finally:
+                pool.shutdown(cancel_futures=True)
+    return list(records.tests(files, mutants))
 
 
 def _test_files(root: Path, path: str) -> list[str]:
@@ -107,16 +119,92 @@ def _test_files(root: Path, path: str) -> list[str]:
     return [file.relative_to(root).as_posix() for file in found]
 
 
-def _record(workspace: Workspace, files: list[str], jobs: int) -> dict[str, dict]:
+def _marks(test: dict) -> bytes:
+    return zlib.decompress(b64decode(test["marks"]))
+
+
+class _Records:
+    """The stored records. Each refers to a *layout*, which lists the probes' names at the time of its recording."""
+
+    def __init__(self, workspace: Workspace, probes: Probes) -> None:
+        self._workspace = workspace
+        self._probes = probes.all
+        names = json.dumps([probe.name for probe in self._probes])
+        self._layout = hashlib.sha256(names.encode()).hexdigest()[:16]
+        write_atomically(STORED / f"{self._layout}.json", names)
+        self._changed_probes = cache(self._find_changed_probes)
+
+    def is_current(self, file: str, *, with_slow: bool) -> bool:
+        """Return whether a test file has a record that still holds, and that includes its slow tests if required."""
+        record = self._read(file)
+        if record is None or record["source"] != self._workspace.fingerprint(file):
+            return False
+        if with_slow and not record["with_slow"]:
+            return False
+        changed = self._changed_probes(record["layout"])
+        return not changed or not any(changed & int.from_bytes(_marks(test)) for test in record["tests"].values())
+
+    def update(self, files: list[str], *, with_slow: bool) -> None:
+        """Run test files, and store their records."""
+        recorded = _record(self._workspace, files, len(self._probes), with_slow=with_slow)
+        for file in files:
+            record = {
+                "source": self._workspace.fingerprint(file),
+                "layout": self._layout,
+                "with_slow": with_slow,
+                "tests": recorded.get(file, {}),
+            }
+            write_atomically(STORED / f"{file}.json", json.dumps(record))
+
+    def tests(self, files: list[str], mutants: list[Mutant]) -> Iterator[RecordedTest]:
+        """Yield the recorded tests of some files."""
+        mutated = {(mutant.module, line) for mutant in mutants for line in mutant.lines}
+        wanted = {
+            probe.name: probe for probe in self._probes if any((probe.module, line) in mutated for line in probe.lines)
+        }
+
+        @cache
+        def positions(layout: str) -> dict[int, str]:
+            return {position: name for position, name in enumerate(_read_layout(layout)) if name in wanted}
+
+        for record in map(self._read, files):
+            for node_id, test in record["tests"].items():
+                marks = _marks(test)
+                lines = defaultdict(list)
+                for position, name in positions(record["layout"]).items():
+                    if marks[position]:
+                        lines[wanted[name].module] += wanted[name].lines
+                yield RecordedTest(node_id, test["seconds"], dict(lines))
+
+    def _read(self, file: str) -> dict | None:
+        path = STORED / f"{file}.json"
+        return json.loads(path.read_text()) if path.exists() else None
+
+    def _find_changed_probes(self, layout: str) -> int:
+        """Return the marks of a layout's probes whose functions have changed since, as one number."""
+        current = {probe.name for probe in self._probes}
+        return int.from_bytes(bytes(name not in current for name in _read_layout(layout)))
+
+
+def _read_layout(layout: str) -> list[str]:
+    return json.loads((STORED / f"{layout}.json").read_text())
+
+
+def _record(workspace: Workspace, files: list[str], probe_count: int, *, with_slow: bool) -> dict[str, dict]:
+    """Return the passed tests of each file."""
+    log = STORED / f"{files[0]}.log"
+    log.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory() as directory:
-        parallel = [f"--numprocesses={jobs}", "--dist=loadfile"] if jobs > 1 else []
+        marks, output = Path(directory, "marks"), Path(directory, "records.json")
+        marks.write_bytes(bytes(probe_count))
         plugins = ["-ptests.support.suites", "-ptests.campaigns.mutation.recorder"]  # the second imports the first
-        status = workspace.pytest(*plugins, f"--record-lines={directory}", *parallel, *files)
-        records = [json.loads(path.read_text()) for path in Path(directory).iterdir()]
-    has_run = status in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
-    if not has_run or len(records) != jobs:
-        raise SystemExit(f"pytest could not record the tests' lines; see {workspace.log}")
-    if status == pytest.ExitCode.TESTS_FAILED:
-        log = workspace.log.replace(HOME / "recording.log")
-        print(f"Some tests fail while their lines are recorded, and will not be used; see {log}", flush=True)
-    return {name: test for record in records for name, test in record.items()}
+        options = [f"--record-lines={output}", "--continue-on-collection-errors", "--assert=plain", "--tb=short"]
+        if not with_slow:
+            options.append("--suite=main")
+        status = workspace.pytest(*plugins, *options, *files, log=log, variables={probe_map.VARIABLE: str(marks)})
+        has_run = status in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
+        if not has_run or not output.exists():
+            raise SystemExit(f"pytest could not record the tests' lines; see {log}")
+        if status == pytest.ExitCode.TESTS_FAILED:
+            print(f"Some tests fail while their lines are recorded, and will not be used; see {log}", flush=True)
+        return json.loads(output.read_text())

@@ -11,13 +11,16 @@ import difflib
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 
-from cosmic_ray.ast import ast_nodes, get_ast
+from cosmic_ray.ast import ast_nodes
 from cosmic_ray.mutating import mutate_code
 from cosmic_ray.operators.operator import Example, Operator
 from cosmic_ray.operators.provider import OperatorProvider
 from parso.python.tree import Keyword
 from parso.tree import NodeOrLeaf
+
+from tests.campaigns.mutation.masking import parse_masked, unmask
 
 Position = tuple[int, int]
 
@@ -91,47 +94,44 @@ class Mutant:
     Attributes:
         name: Identifies it also after other functions have changed: the module, function, operator and a number.
         lines: A test that executes any of these lines reaches the change.
-        coroutine_lines: The lines of the function, if it is async. After an exception has been thrown into a coroutine,
-            Python 3.11 may not report the lines that it executes next.
         occurrence: Counts the operator's matches in the whole module, as Cosmic Ray does.
     """
 
     name: str
     module: str
     lines: range
-    coroutine_lines: range
     operator: str
     occurrence: int
     original: str = field(repr=False)
 
     def source(self) -> str:
         """Return the module with the change."""
-        return self._mutated() + _UNRAISED_ERROR
+        return self._mutated + _UNRAISED_ERROR
 
     def compiles(self) -> bool:
         """Return whether it is valid Python. Cosmic Ray's negation of an assignment expression is not."""
         try:
-            ast.parse(self._mutated())
+            ast.parse(self._mutated)
         except SyntaxError:
             return False
         return True
 
     def change(self) -> str:
         """Return the changed lines, as in a diff without indentation."""
-        diff = difflib.unified_diff(self.original.splitlines(), self._mutated().splitlines(), n=0)
+        diff = difflib.unified_diff(self.original.splitlines(), self._mutated.splitlines(), n=0)
         return "\n".join(f"{line[0]} {' '.join(line[1:].split())}" for line in list(diff)[3:] if line[0] in "+-")
 
+    @cached_property
     def _mutated(self) -> str:
-        return mutate_code(self.original, OPERATORS[self.operator], self.occurrence)
+        masked = parse_masked(self.module, self.original).get_code()
+        return unmask(mutate_code(masked, OPERATORS[self.operator], self.occurrence), self.original)
 
 
 def mutants_of(module: str, source: str) -> Iterator[Mutant]:
     """Yield all mutants of a module."""
     occurrences: Counter[str] = Counter()
     in_function: Counter[str] = Counter()
-    for node in ast_nodes(get_ast(source)):
-        if node.type == "error_node":
-            raise SyntaxError(f"{module}:{node.start_pos[0]}: Cosmic Ray's parser does not support this statement")
+    for node in ast_nodes(parse_masked(module, source)):
         for name, operator in OPERATORS.items():
             for (line, _), _ in operator.mutation_positions(node):
                 occurrences[name] += 1
@@ -142,7 +142,6 @@ def mutants_of(module: str, source: str) -> Iterator[Mutant]:
                         name=f"{place}:{in_function[place]}",
                         module=module,
                         lines=_executed_lines(node, line),
-                        coroutine_lines=_coroutine_lines(node),
                         operator=name,
                         occurrence=occurrences[name] - 1,
                         original=source,
@@ -183,21 +182,10 @@ def _is_log_call(node: NodeOrLeaf) -> bool:
 
 
 def _executed_lines(node: NodeOrLeaf, line: int) -> range:
-    """Return the lines of the simple statement, or of the compound statement's header, that a change on ``line`` is in.
-
-    Python does not report every line of a statement that spans several.
-    """
+    """Return the lines of the simple statement, or the compound statement's header, around a change on ``line``."""
     if node.type in _COMPOUND_STATEMENTS:
         part = next(child for child in node.children if child.type != "suite" and child.start_pos[0] >= line)
         part = part.get_next_sibling() if part.type == "keyword" else part
     else:
         part = next(each for each in _lineage(node) if each.parent.type in _COMPOUND_STATEMENTS)
     return range(part.start_pos[0], part.get_last_leaf().start_pos[0] + 1)
-
-
-def _coroutine_lines(node: NodeOrLeaf) -> range:
-    function = node.search_ancestor("funcdef")
-    if function.parent.type not in ("async_stmt", "async_funcdef"):
-        return range(0)
-    body = function.children[-1]
-    return range(body.start_pos[0] + 1, body.end_pos[0])

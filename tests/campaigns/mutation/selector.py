@@ -20,6 +20,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--trial", type=Path, help="a JSON file with each test's node id and usual duration")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector):
+    """A file that cannot be imported counts as a failure of its first test."""
+    report = yield
+    if report.failed:
+        durations = json.loads(collector.config.getoption("trial").read_text())
+        _note_current(collector.config, next(node_id for node_id in durations if node_id.startswith(report.nodeid)))
+        _exit(collector.config, report)
+    return report
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     durations = json.loads(config.getoption("trial").read_text())
     collected = {item.nodeid: item for item in items}
@@ -30,14 +41,22 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    item.config.getoption("trial").with_suffix(".current").write_text(item.nodeid)
+    _note_current(item.config, item.nodeid)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item):
     report = yield
     if report.failed:
-        item.config.get_terminal_writer().line(report.longreprtext)
-        item.config.get_terminal_writer().flush()
-        os._exit(pytest.ExitCode.TESTS_FAILED)
+        _exit(item.config, report)
     return report
+
+
+def _note_current(config: pytest.Config, node_id: str) -> None:
+    config.getoption("trial").with_suffix(".current").write_text(node_id)
+
+
+def _exit(config: pytest.Config, report: pytest.TestReport | pytest.CollectReport) -> None:
+    config.get_terminal_writer().line(report.longreprtext)
+    config.get_terminal_writer().flush()
+    os._exit(pytest.ExitCode.TESTS_FAILED)

@@ -8,8 +8,9 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests import CACHE
@@ -33,6 +34,14 @@ def exclusive() -> Iterator[None]:
         yield
 
 
+def write_atomically(path: Path, text: str) -> None:
+    """Write a file that a later run reads, so that an interruption cannot leave half of it."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_name(f"{path.name}.partial")
+    partial.write_text(text)
+    partial.replace(path)
+
+
 class Workspace:
     """The copy with a number. Each parallel job has its own."""
 
@@ -45,6 +54,11 @@ class Workspace:
             shutil.copytree(ROOT / name, self.root / name, ignore=shutil.ignore_patterns("__pycache__", "_build"))
         shutil.copy2(ROOT / "pyproject.toml", self.root)
 
+    def fingerprint(self, *files: str | Path) -> str:
+        """Return a hash of the contents of some files. A missing file counts as empty."""
+        paths = (self.root / file for file in files)
+        return hashlib.sha256(b"\0".join(path.read_bytes() for path in paths if path.exists())).hexdigest()
+
     @contextmanager
     def replaced(self, module: str, source: str) -> Iterator[None]:
         """Give a module another source for the duration of the block."""
@@ -56,7 +70,13 @@ class Workspace:
         finally:
             original.replace(path)
 
-    def pytest(self, *arguments: str, timeout: float | None = None) -> int:
+    def pytest(
+        self,
+        *arguments: str,
+        timeout: float | None = None,
+        log: Path | None = None,
+        variables: Mapping[str, str] | None = None,
+    ) -> int:
         """Run pytest, kill all that it has left running, and return its exit code.
 
         Raises:
@@ -64,11 +84,18 @@ class Workspace:
         """
         supervisor = [sys.executable, "-m", "tests.campaigns.trust.supervisor"]
         command = [*supervisor, sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
-        with TemporaryDirectory() as scratch, self.log.open("wb") as log:
+        with TemporaryDirectory() as scratch, (log or self.log).open("wb") as output:
             os.chmod(scratch, 0o1777)  # database servers run as another user
             environment = os.environ | {"PYTHONPATH": str(self.root), "TMPDIR": scratch, "TESTS_ETCD": "3.5.1"}
+            environment.update(variables or {})
             # Leaving this block closes the supervisor's input, which is its order to kill everything.
             with subprocess.Popen(
-                command, cwd=self.root, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log, process_group=0
+                command,
+                cwd=self.root,
+                env=environment,
+                stdin=subprocess.PIPE,
+                stdout=output,
+                stderr=output,
+                process_group=0,
             ) as process:
                 return process.wait(timeout)

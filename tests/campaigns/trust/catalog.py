@@ -109,6 +109,14 @@ _JITTER = Step(
     "jitter", "The recipes' tests pass with delays and stalls", "python -m tests.campaigns.jitter --seeds 10"
 )
 
+_MUTATION = Step(
+    "changed-lines",
+    "The tests catch 90 % of small bugs in the lines that have changed since the last release",
+    "python -m tests.campaigns.mutation --since release --mutants 100",
+    needs=("history", *_DATABASES),
+    timeout_seconds=1800,
+)
+
 PLATFORMS = [_MAIN_SUITE, *_SLOW_SUITES, *_OTHER_PLATFORMS]
 """The rows of the table in ``docs/versions.md``."""
 
@@ -347,7 +355,7 @@ CAMPAIGNS = [
 ]
 """The rows of the table in ``docs/trust.md``."""
 
-STEPS = [*_QUICK_CHECKS, _MAIN_SUITE, *_OTHER_PLATFORMS, *_BENCHMARKS, *_SLOW_SUITES, _JITTER, *CAMPAIGNS]
+STEPS = [*_QUICK_CHECKS, _MAIN_SUITE, *_OTHER_PLATFORMS, *_BENCHMARKS, *_SLOW_SUITES, _JITTER, _MUTATION, *CAMPAIGNS]
 """The steps of a release, with the quick ones first. Each lane runs its steps in this order."""
 
 CAMPAIGN_TARGETS = (

@@ -1,0 +1,59 @@
+"""Asks git which lines of the product have changed since a commit, and which tests were written with a line."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections import defaultdict
+from pathlib import Path
+
+from tests.campaigns.mutation.areas import PACKAGES, product_modules
+from tests.campaigns.trust.fingerprint import git
+
+_HUNK = re.compile(r"@@ -\S+ \+(?P<start>\d+)(,(?P<count>\d+))? @@")
+
+# Explicit options override the user's configuration of git, which could change the output's format.
+_DIFF = (
+    "diff",
+    "--unified=0",
+    "--inter-hunk-context=0",
+    "--find-renames",
+    "--no-prefix",
+    "--no-color",
+    "--no-ext-diff",
+)
+
+
+def changed_lines(root: Path, commit: str) -> dict[str, set[int]]:
+    """Return the numbers of each module's new and edited lines, whether or not they are committed."""
+    try:
+        diff = git(root, *_DIFF, commit, "--", *PACKAGES)
+    except subprocess.CalledProcessError:
+        raise SystemExit(f"git cannot compare with {commit!r}. Name a commit that this clone has.") from None
+    lines: dict[str, set[int]] = defaultdict(set)
+    path = ""
+    for row in diff.split("\n"):
+        if row.startswith("+++ "):
+            path = row.removeprefix("+++ ")
+        elif hunk := _HUNK.match(row):
+            start = int(hunk["start"])
+            lines[path].update(range(start, start + int(hunk["count"] or 1)))
+    for path in _untracked(root, *PACKAGES):
+        lines[path].update(range(1, (root / path).read_bytes().count(b"\n") + 2))
+    return {module: lines[module] for module in product_modules(root) if lines[module]}
+
+
+def files_written_with(root: Path, module: str, lines: range) -> frozenset[str]:
+    """Return the files in ``tests`` that were changed by the same commits as some lines, or are not committed yet."""
+    files = [*git(root, "diff", "--name-only", "HEAD", "--", "tests").splitlines(), *_untracked(root, "tests")]
+    if not _untracked(root, module):
+        blame = git(root, "blame", "--porcelain", f"-L{lines[0]},{lines[-1]}", "--", module)
+        commits = set(re.findall(r"^([0-9a-f]{40,}) \d", blame, re.MULTILINE))
+        # The hash of uncommitted lines has only zeros.
+        for commit in (commit for commit in commits if commit.strip("0")):
+            files += git(root, "show", "--name-only", "--format=", commit, "--", "tests").splitlines()
+    return frozenset(files)
+
+
+def _untracked(root: Path, *paths: str) -> list[str]:
+    return git(root, "ls-files", "--others", "--exclude-standard", "--", *paths).splitlines()
