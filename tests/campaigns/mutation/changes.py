@@ -25,9 +25,12 @@ _DIFF = (
 
 
 def changed_lines(root: Path, commit: str) -> dict[str, set[int]]:
-    """Return the numbers of each module's new and edited lines, whether or not they are committed."""
+    """Return the numbers of each module's new and edited lines, whether or not they are committed.
+
+    If ``commit`` is on a branch that has moved on, its later changes do not count.
+    """
     try:
-        diff = git(root, *_DIFF, commit, "--", *PACKAGES)
+        diff = git(root, *_DIFF, "--merge-base", commit, "--", *PACKAGES)
     except subprocess.CalledProcessError:
         raise SystemExit(f"git cannot compare with {commit!r}. Name a commit that this clone has.") from None
     lines: dict[str, set[int]] = defaultdict(set)

@@ -1,8 +1,8 @@
 """Compiles the product with a probe before each statement of its functions, to find the tests that execute it.
 
 A probe is one assignment to :mod:`tests.campaigns.mutation.probe_map`. Unlike the trace function of a coverage tool, it
-hardly slows the tests down, and needs no setup in threads and child processes. Only the bytecode cache gets the probes,
-so source files and line numbers stay as they are.
+calls nothing, and needs no setup in threads and child processes. Only the bytecode cache gets the probes, so
+source files and line numbers stay as they are.
 """
 
 from __future__ import annotations

@@ -276,10 +276,13 @@ def test_changes_include_commits_edits_and_new_files_but_not_moves_or_deletions(
 
     git(tmp_path, "init", "-q")
     base = commit({GATE: "a\nb\nc\nd\n", "recipes/old.py": SOURCE, "recipes/cut.py": "x\ny\n", "tests/test_old.py": ""})
+    other_branch = commit({GATE: "A\nb\nc\nd\n"})
+    git(tmp_path, "checkout", "-q", base)
     (tmp_path / "recipes/old.py").rename(tmp_path / "recipes/moved.py")
     commit({GATE: "a\nB\nB\nc\nd\n", "recipes/cut.py": "x\n", "recipes/windows.py": "w\n", "tests/test_b.py": "b"})
     write(tmp_path, {GATE: "a\nB\nB\nc\nD\n", "kvserver/new.py": "m\nn", "tests/test_new.py": ""})
     assert changed_lines(tmp_path, base) == {GATE: {2, 3, 5}, "kvserver/new.py": {1, 2}}
+    assert changed_lines(tmp_path, other_branch) == changed_lines(tmp_path, base)
     assert files_written_with(tmp_path, GATE, range(2, 4)) == {"tests/test_b.py", "tests/test_new.py"}
     assert files_written_with(tmp_path, GATE, range(5, 6)) == {"tests/test_new.py"}
     assert files_written_with(tmp_path, "kvserver/new.py", range(1, 2)) == {"tests/test_new.py"}
