@@ -34,6 +34,12 @@ def _is_in_use(right: rights.Right) -> bool | None:
         return None
 
 
+def _orders_with_interrupted_writes() -> list[write_order.WriteOrder]:
+    """Other writes in flight concern only their own client, but an interrupted one delays every handover."""
+    orders = write_order._busy_orders.copy()
+    return [order for order in orders if any(call.is_interrupted for call in order._in_flight.copy().values())]
+
+
 BROKEN_RIGHTS = "rights whose key_in_use() raises"
 
 REGISTRIES: dict[str, Callable[[], Iterable[object]]] = {
@@ -44,7 +50,7 @@ REGISTRIES: dict[str, Callable[[], Iterable[object]]] = {
     "serving services": lambda: shutdown.coordinator._serving.copy(),
     "redelivered jobs in progress": lambda: [process_isolation()] if process_isolation()._running else (),
     "inspection in progress": lambda: filter(None, [inspection.current_inspection()]),
-    "writes of blocking calls in flight": lambda: write_order._busy_orders.copy(),
+    "interrupted writes in flight": _orders_with_interrupted_writes,
     "pooled threads that run a function": lambda: owner.stand_ins.copy(),
     "open group commits": lambda: group_commit._open.copy().values(),
     "countdowns": lambda: countdown._countdowns.copy().values(),
