@@ -50,7 +50,7 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
             notices.append(
                 f"{where} is {text}, which YAML can also read as {formerly[name]}: put it in quotation marks"
             )
-        elif len(text) > 1 and text[0] == text[-1] and text[0] in _QUOTES:
+        elif is_quoted(text):
             said = f"{where} is {text}: the quotation marks are part of the value, as docker --env-file passes them"
             if _in_use(given, name, text):
                 place = Path(_place(given, name, text)).absolute()
@@ -59,6 +59,11 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
                 raise ConfigError(f"{said}, and would be part of the folder's name; remove them")
             notices.append(said)
     return found
+
+
+def is_quoted(text: str) -> bool:
+    """Return whether a value is wrapped in quotation marks."""
+    return len(text) > 1 and text[0] == text[-1] and text[0] in _QUOTES
 
 
 def _place(given: Given, name: str, text: str) -> str:
