@@ -160,6 +160,7 @@ def test_documented_join_token_deployment_can_be_secured_backed_up_and_restored(
     node1.run("kvctl put greeting spoiled")
     reader.follow("back-up-and-restore#restore-a-backup")
     assert node1.run("kvctl get greeting") == "greeting\nhello\n"
+    node1.until(f"if {write}; then false; fi")  # the saved CAs include the revocation
 
 
 @long
