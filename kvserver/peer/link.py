@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import count
 
 from kvserver import limits
@@ -28,9 +29,8 @@ class Link:
     """
 
     def __init__(self, sock: socket.socket, on_pong: Callable[[float], None], on_lost: Callable[[str], None]) -> None:
-        self.connection = PeerConnection(sock, self._take, self._down)
+        self.connection = PeerConnection(sock, self._take, partial(self._down, on_lost))
         self._on_pong = on_pong
-        self._on_lost = on_lost
         self._calls: dict[int, Done] = {}
         self._numbers = count(1)
         self._unanswered_pings = 0
@@ -59,8 +59,8 @@ class Link:
         self._unanswered_pings += 1
         connection.write(codec.encode_frame(codec.PING, _PING.pack(now)))
 
-    def _down(self, reason: str) -> None:
-        self._on_lost(reason)
+    def _down(self, on_lost: Callable[[str], None], reason: str) -> None:
+        on_lost(reason)
         calls, self._calls = self._calls, {}
         for done in calls.values():
             done(TimeoutConnectionLostError())

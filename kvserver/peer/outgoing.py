@@ -101,7 +101,7 @@ class Outgoing:
         self._former: tuple[str, ...] = ()
         self._moving: asyncio.Task[None] | None = None
         self._moved: tuple[str, Upgraded] | None = None
-        self._task = start_background_task(self._run(), f"connects to member {member_id:x}")
+        self._task: asyncio.Task[None] | None = start_background_task(self._run(), f"connects to member {member_id:x}")
 
     @property
     def is_up(self) -> bool:
@@ -175,6 +175,7 @@ class Outgoing:
     def _close_urgent_link(self) -> None:
         if self._urgent_task is not None:
             self._urgent_task.cancel()
+            self._urgent_task = None
         if self._urgent is not None:
             self._urgent.connection.close("the main connection has ended")
 
@@ -241,9 +242,10 @@ class Outgoing:
 
     def close(self) -> None:
         """Close the connection and stop reconnecting."""
-        self._task.cancel()
-        if self._moving is not None:
-            self._moving.cancel()
+        for task in (self._task, self._moving):
+            if task is not None:
+                task.cancel()
+        self._task = self._moving = None
         if self._moved is not None:
             self._moved[1].stream.close()
         if self._main is not None:

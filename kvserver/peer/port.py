@@ -41,6 +41,7 @@ from kvserver.peer.identity import (
 from kvserver.security.credentials import Credentials
 from kvserver.version import version_page
 from kvserver.web.listener import Handover, Listener
+from kvserver.web.tornado_stream import TornadoStream
 
 log = logging.getLogger(__name__)
 
@@ -133,7 +134,7 @@ class PeerPort:
 
     def _serve(self, sock: socket.socket, peer: str) -> None:
         assert self._http_server is not None
-        stream = IOStream(sock, max_buffer_size=limits.PEER_BUFFER_BYTES_MAX)
+        stream = TornadoStream(sock, max_buffer_size=limits.PEER_BUFFER_BYTES_MAX)
         self._streams.add(stream)
         # ``peer`` shows IPv4 addresses unmapped, even on a dual-stack port.
         self._http_server.serve(stream, peer.rpartition(":")[0].strip("[]"))

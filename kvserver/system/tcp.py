@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import select
 import socket
 import sys
 from collections import deque
@@ -62,6 +63,18 @@ def connect_progress(error: BaseException) -> int:
     if isinstance(cause, ConnectionRefusedError):
         return 1
     return 2 if isinstance(cause, TimeoutError) else 3
+
+
+def has_peer_closed(sock: socket.socket) -> bool:
+    """Return whether the peer has closed its side of a connection, even if unread bytes precede the end.
+
+    Only Linux is known to report this. Where a system does not, the result is False.
+    """
+    if sys.platform == "win32":
+        return False
+    poller = select.poll()
+    poller.register(sock.fileno(), getattr(select, "POLLRDHUP", select.POLLHUP))
+    return bool(poller.poll(0))
 
 
 def configure_tcp(sock: socket.socket) -> None:

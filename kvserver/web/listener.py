@@ -30,7 +30,7 @@ from kvserver.config.flag_parsing import Address, address_of
 from kvserver.errors import StartupError
 from kvserver.security.credentials import Credentials
 from kvserver.system.background_tasks import start_background_task
-from kvserver.system.tcp import configure_tcp
+from kvserver.system.tcp import configure_tcp, has_peer_closed
 from kvserver.web.handshakes import TlsAcceptor, linger_close, spawn_for_socket
 from kvserver.web.protocols import PEEK_BYTES, PLAIN_PORT, Protocol, detect_protocol, wrong_protocol_response
 from kvserver.wire.server import peer_address
@@ -363,7 +363,7 @@ class Listener:
             return True
         protocol = detect_protocol(first)
         if protocol is None:
-            if waiting.backoff_seconds == _RETRY_SECONDS_MIN or not _is_ended(sock, len(first)):
+            if waiting.backoff_seconds == _RETRY_SECONDS_MIN or not has_peer_closed(sock):
                 return False
             self._log_rejection(waiting.peer, "disconnected before its protocol could be detected", first)
             _close(sock)
@@ -446,15 +446,6 @@ def _close(sock: socket.socket) -> None:
     except OSError:
         pass
     sock.close()
-
-
-def _is_ended(sock: socket.socket, size: int) -> bool:
-    """Return whether the peer has closed its side, even though unread bytes remain."""
-    try:
-        state = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
-    except (OSError, AttributeError):
-        return False  # not TCP, or not Linux: rely on the deadline
-    return state != 1  # TCP_ESTABLISHED
 
 
 def _is_dead_socket(path: str) -> bool:

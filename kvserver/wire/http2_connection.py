@@ -236,7 +236,8 @@ class Http2Connection:
         """Close the connection after a protocol violation by the peer."""
         if self.closing:
             return
-        self.fault = fault
+        fault.__context__ = fault.__cause__ = None
+        self.fault = fault.with_traceback(None)
         self._out.append(frames.goaway(self._goaway_id(), fault.code, fault.message.encode()[:512]))
         self.closing = True
         self._buffer = b""

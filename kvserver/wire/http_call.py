@@ -155,6 +155,10 @@ class HttpCall(InboundStream):
 
     # -- for the handler -----------------------------------------------------------------------------------------------
 
+    def has_client_left(self) -> bool:
+        """Return whether the client has closed the connection, even if the server has not read that far."""
+        return self._conn.has_client_left()
+
     def respond(self, block: bytes, body: bytes) -> None:
         """Send a complete response."""
         conn = self._conn

@@ -27,7 +27,7 @@ from kvserver.limits import (
 )
 from kvserver.request_budget import RequestBudget
 from kvserver.response_budget import Charge, ResponseBudget
-from kvserver.system.tcp import configure_tcp
+from kvserver.system.tcp import configure_tcp, has_peer_closed
 from kvserver.wire.busy_poll import BusyPoller
 from kvserver.wire.handlers import (
     HttpRouter,
@@ -407,6 +407,14 @@ class _Protocol(ServerConnection, asyncio.Protocol):
             self._close_timer.cancel()
         self.connection_failed(str(error) if error else "connection closed")
         self._server._closed(self)
+
+    def has_client_left(self) -> bool:
+        """Return whether the client has closed the connection, even if the server has not read that far."""
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return True
+        sock = transport.get_extra_info("socket")
+        return sock is not None and has_peer_closed(sock)
 
     def pause_writing(self) -> None:
         self.pause()

@@ -5,8 +5,7 @@ from __future__ import annotations
 import gc
 import json
 from base64 import b64encode
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from types import FrameType
 
 import grpc.aio
@@ -22,6 +21,7 @@ from kvserver.proto import rpc_pb2 as pb
 from kvserver.server import Server
 from recipes import Client
 from tests.node import test_authorization as simulated
+from tests.support.garbage import collector_off
 
 LARGE = b"x" * 50_000
 UNKNOWN_LEASE = 9
@@ -74,18 +74,6 @@ GATEWAY_REQUESTS = {
     "truncated watch": ("watch", json.dumps({"create_request": {"key": KEY}})[:-1]),
     "unknown route": ("nothing", KEY),
 }
-
-
-@contextmanager
-def collector_off() -> Iterator[None]:
-    """Turn the garbage collector off, and hide the objects that exist now from :func:`leftovers`."""
-    gc.disable()
-    gc.freeze()
-    try:
-        yield
-    finally:
-        gc.unfreeze()
-        gc.enable()
 
 
 def leftovers() -> list[str]:

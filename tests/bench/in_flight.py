@@ -29,7 +29,7 @@ READERS = 12
 _rng = Random(1)
 
 
-class _Node(NodeProcess):
+class MeasuredNode(NodeProcess):
     def __init__(self, program: Sequence[str], budget_mib: int) -> None:
         super().__init__(args=[f"--memory-budget-bytes={budget_mib << 20}"])
         self._program = program
@@ -37,10 +37,10 @@ class _Node(NodeProcess):
     def command(self) -> list[str]:
         return [*self._program, *super().command()[3:]]
 
-    def peak_mib(self) -> int:
-        found = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{self.pid}/status").read_text())
+    def memory_mib(self, field: str) -> float:
+        found = re.search(rf"{field}:\s+(\d+) kB", Path(f"/proc/{self.pid}/status").read_text())
         assert found is not None
-        return int(found[1]) >> 10
+        return int(found[1]) / 1024
 
 
 async def _fill(kv: Client, keys: int, value_bytes: int) -> None:
@@ -48,7 +48,7 @@ async def _fill(kv: Client, keys: int, value_bytes: int) -> None:
         await kv.txn(then=[Put(f"k/{number:06d}", _rng.randbytes(value_bytes)) for number in range(first, first + 100)])
 
 
-async def _readers(read: Callable[[Client], Awaitable[object]], node: _Node, kv: Client) -> None:
+async def _readers(read: Callable[[Client], Awaitable[object]], node: MeasuredNode, kv: Client) -> None:
     await _fill(kv, 9000, 2000)
 
     async def reader() -> None:
@@ -58,7 +58,7 @@ async def _readers(read: Callable[[Client], Awaitable[object]], node: _Node, kv:
     await asyncio.gather(*(reader() for _ in range(READERS)))
 
 
-async def _json_readers(keys: int, value_bytes: int, node: _Node, kv: Client) -> None:
+async def _json_readers(keys: int, value_bytes: int, node: MeasuredNode, kv: Client) -> None:
     await _fill(kv, keys, value_bytes)
     body = b'{"key":"%b","range_end":"%b"}' % (b64encode(b"k/"), b64encode(b"k0"))
 
@@ -75,7 +75,7 @@ async def _json_readers(keys: int, value_bytes: int, node: _Node, kv: Client) ->
         await asyncio.gather(*(asyncio.wrap_future(threads.submit(read)) for _ in range(READERS)))
 
 
-async def _stalled_watchers(window: int, rounds: int, node: _Node, kv: Client) -> None:
+async def _stalled_watchers(window: int, rounds: int, node: MeasuredNode, kv: Client) -> None:
     keys = [f"k/{number:06d}" for number in range(100)]
     with ExitStack() as sockets:
         for key in keys:
@@ -86,7 +86,7 @@ async def _stalled_watchers(window: int, rounds: int, node: _Node, kv: Client) -
             await _fill(kv, len(keys), 10_000)
 
 
-async def _stalled_backups(node: _Node, kv: Client) -> None:
+async def _stalled_backups(node: MeasuredNode, kv: Client) -> None:
     with ExitStack() as sockets:
         for _ in range(4):
             await _fill(kv, 5000, 10_000)
@@ -95,7 +95,7 @@ async def _stalled_backups(node: _Node, kv: Client) -> None:
 
 
 _ALL = Get("k/", prefix=True)
-SCENARIOS: dict[str, tuple[int, Callable[[_Node, Client], Awaitable[None]]]] = {
+SCENARIOS: dict[str, tuple[int, Callable[[MeasuredNode, Client], Awaitable[None]]]] = {
     "12 ranges of 18 MB": (160, partial(_readers, lambda kv: kv.range("k/", prefix=True))),
     "the same in read-only txns": (160, partial(_readers, lambda kv: kv.txn(then=[_ALL]))),
     "the same in writing txns": (160, partial(_readers, lambda kv: kv.txn(then=[Put("x", "1"), _ALL]))),
@@ -110,10 +110,10 @@ SCENARIOS: dict[str, tuple[int, Callable[[_Node, Client], Awaitable[None]]]] = {
 
 async def _peak_mib(name: str, program: Sequence[str]) -> int:
     budget_mib, load = SCENARIOS[name]
-    with _Node(program, budget_mib) as node:
+    with MeasuredNode(program, budget_mib) as node:
         async with Client(node.endpoint, timeout=120) as kv:
             await load(node, kv)
-        return node.peak_mib()
+        return int(node.memory_mib("VmHWM"))
 
 
 def main() -> int:

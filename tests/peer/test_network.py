@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from unittest.mock import Mock, patch
 
 import pytest
-from tornado.tcpclient import TCPClient
+from tornado.iostream import IOStream
 
 from kvserver import limits
 from kvserver.errors import KvError, LeaseNotFoundError, TimeoutConnectionLostError
@@ -451,13 +451,13 @@ async def test_hanging_connection_attempt_to_a_peer_is_retried_as_soon_as_that_p
 
 @pytest.mark.parametrize("mishap", ["closed after connecting", "closed after the upgrade", "a defect"])
 async def test_peer_network_redials_after_any_dial_failure(mishap: str, monkeypatch, caplog) -> None:
-    module, name = (TCPClient, "connect") if mishap == "closed after connecting" else (network, "upgrade")
+    module, name = (IOStream, "connect") if mishap == "closed after connecting" else (network, "upgrade")
     original = getattr(module, name)
 
     async def once(*arguments, **options):
         monkeypatch.setattr(module, name, original)
         result = await original(*arguments, **options)
-        stream = result if module is TCPClient else result.stream
+        stream = result if module is IOStream else result.stream
         stream.close()  # as Tornado does when the other side closes before the caller is woken
         if mishap == "a defect":
             raise KeyError(mishap)
