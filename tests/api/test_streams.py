@@ -81,9 +81,9 @@ def test_only_streams_that_require_a_leader_are_closed_after_a_long_leader_loss(
     heads = [FakeHead({b"hasleader": b"true"}), FakeHead({b"hasleader": b"false"}), FakeHead()]
     streams = [FakeStream(head) for head in heads * 2]
     for stream in streams[:3]:
-        keepalive(as_stream(stream))
+        stream.start(keepalive)
     for stream in streams[3:]:
-        watch(as_stream(stream))
+        stream.start(watch)
     for callback in node.leaderless:
         callback()
     assert [stream.ending for stream in streams] == [(14, "etcdserver: no leader"), None, None] * 2

@@ -58,7 +58,7 @@ class Client:
         path = (name if name.startswith("/") else f"/etcdserverpb.{name}").encode()
         stream = FakeStream(FakeHead(self._metadata, path=path))
         stream.conn = self._conn
-        return stream, cast("StreamMethod", self._methods[path]).factory(cast("Any", stream))
+        return stream, stream.start(cast("StreamMethod", self._methods[path]).factory)
 
     def outcome(self, number: int) -> bytes | tuple[int, str] | None:
         """Return what a call was answered; None if it waits."""

@@ -10,7 +10,7 @@ from kvserver.node.core.staleness import StalenessDetector
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.raft import Message, MessageType
 from kvserver.wire.server import StreamMethod
-from tests.api.fakes import FakeHead, FakeStream, as_stream
+from tests.api.fakes import FakeHead, FakeStream
 from tests.node.cluster import Cluster, running
 from tests.node.shell import Shell, Ticket, failed
 
@@ -189,7 +189,7 @@ def send_renewal(member: Shell, lease_id: int, *flags: bytes) -> FakeStream:
     method = lease.methods(member.service)[lease.PREFIX + b"LeaseKeepAlive"]
     assert isinstance(method, StreamMethod)
     stream = FakeStream(FakeHead(dict.fromkeys((b"hasleader", *flags), b"true")))
-    method.factory(as_stream(stream)).on_message(pb.LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
+    stream.start(method.factory).on_message(pb.LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
     return stream
 
 

@@ -171,6 +171,7 @@ def test_snapshot_transfer_leaves_no_garbage(ending: str, caplog: pytest.LogCapt
     run_on_fastest_loop(main())
 
 
+@pytest.mark.parametrize("transport", ["plain"], indirect=True)
 def test_join_channel_leaves_no_garbage(tmp_path: Path) -> None:
     token = JoinToken(created=1)
 
@@ -178,6 +179,11 @@ def test_join_channel_leaves_no_garbage(tmp_path: Path) -> None:
         if request:
             raise KvError("rejected")
         return {}
+
+    async def reset(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, pack("ii", 1, 0))
+        writer.transport.abort()
 
     async def main() -> None:
         channel = ChannelServer(tmp_path, lambda: [token.verifier()], answer)
@@ -202,6 +208,9 @@ def test_join_channel_leaves_no_garbage(tmp_path: Path) -> None:
                         await asyncio.to_thread(client.recv, 1)
                         client.sendall(data)
                         await call(url, token, {})
+                async with await asyncio.start_server(reset, "127.0.0.1", 0) as server:
+                    with suppress(NoResponseError):
+                        await call(url_of(server.sockets[0].getsockname()[1]), token, {})
                 assert await garbage_left_by(TlsConnection) == set()
         finally:
             listener.close()
