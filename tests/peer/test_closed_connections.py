@@ -78,6 +78,25 @@ async def no_response(member: Member) -> None:
         await dial_a_server(member, None)
 
 
+async def reset_while_waiting(member: Member) -> None:
+    """Dial a server that completes the TLS handshake, if there is one, and resets the connection after the request."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        url = url_of(server.getsockname()[1])
+        dialing = asyncio.create_task(dial_until_it_fails(member, url))
+        accepted, _ = await asyncio.to_thread(server.accept)
+        accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, pack("ii", 1, 0))
+        request = b""
+        if address_of(url).secure:
+            secure = member.credentials.accept(accepted)
+            await secure.handshake(SECONDS_MAX)
+            accepted, _, request = secure.release()
+            accepted.setblocking(True)
+        with accepted:
+            if not request:
+                await asyncio.to_thread(accepted.recv, 1)
+        await dialing
+
+
 async def rejected(member: Member) -> None:
     await dial_until_it_fails(member, member.url)  # it is not member 9
 
@@ -109,6 +128,7 @@ async def broken_requests(member: Member) -> None:
         malformed_response,
         truncated_response,
         no_response,
+        reset_while_waiting,
         rejected,
         page,
         broken_requests,
@@ -180,10 +200,9 @@ def test_join_channel_leaves_no_garbage(tmp_path: Path) -> None:
             raise KvError("rejected")
         return {}
 
-    async def reset(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.read(1)
-        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, pack("ii", 1, 0))
-        writer.transport.abort()
+    def reset(server: socket.socket) -> None:
+        with server.accept()[0] as accepted:
+            accepted.recv(1)  # closing with the rest of the greeting unread resets the connection
 
     async def main() -> None:
         channel = ChannelServer(tmp_path, lambda: [token.verifier()], answer)
@@ -208,9 +227,11 @@ def test_join_channel_leaves_no_garbage(tmp_path: Path) -> None:
                         await asyncio.to_thread(client.recv, 1)
                         client.sendall(data)
                         await call(url, token, {})
-                async with await asyncio.start_server(reset, "127.0.0.1", 0) as server:
+                with socket.create_server(("127.0.0.1", 0)) as server:
+                    resetting = asyncio.create_task(asyncio.to_thread(reset, server))
                     with suppress(NoResponseError):
-                        await call(url_of(server.sockets[0].getsockname()[1]), token, {})
+                        await call(url_of(server.getsockname()[1]), token, {})
+                    await resetting
                 assert await garbage_left_by(TlsConnection) == set()
         finally:
             listener.close()

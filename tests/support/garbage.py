@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -52,6 +53,7 @@ async def garbage_left_by(*classes: type) -> set[str]:
         in_use.update(_name_of(item) for item in gc.get_objects() if issubclass(type(item), classes))
         return not in_use
 
+    await asyncio.sleep(0)  # the callback that has woken this task may still refer to an error
     try:
         await eventually(are_gone)
     except AssertionError:

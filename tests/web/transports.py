@@ -22,7 +22,7 @@ class Http1:
 
     def _head(self, verb: str, route: str, headers: dict[str, str]) -> bytes:
         lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-        return f"{verb} /v3/{route} HTTP/1.1\r\nHost: x\r\n{lines}\r\n".encode()
+        return f"{verb} /v3/{route} HTTP/1.1\r\nHost: x\r\n{lines}\r\n".encode("latin1")
 
     def encode(self, request: Message) -> bytes:
         return MessageToJson(request, indent=None).encode()
@@ -50,7 +50,8 @@ class Http2(Http1):
         return self._head("POST", f"/v3/{route}", headers)
 
     def _head(self, verb: str, route: str, headers: dict[str, str]) -> bytes:
-        block = Encoder().encode({":method": verb, ":scheme": "http", ":path": route, ":authority": "x", **headers})
+        fields = {":method": verb, ":scheme": "http", ":path": route, ":authority": "x", **headers}
+        block = Encoder().encode([(name, value.encode("latin1")) for name, value in fields.items()])
         return frames.PREFACE + frames.settings([]) + frames.header_frames(1, block, end_stream=False)
 
     def data(self, data: bytes) -> bytes:
