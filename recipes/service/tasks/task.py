@@ -318,6 +318,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         method does not wait for the handler to end.
 
         Raises:
+            ClientError: A worker has claimed the call, and the user's role only lets it enqueue this task.
             OutcomeUnknownError: The call may have been cancelled. It is safe to cancel it again.
         """
         return self._submit(lambda: cancel_job(self._store(), job_id))
