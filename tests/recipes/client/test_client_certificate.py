@@ -60,3 +60,15 @@ def test_certificate_that_cannot_be_parsed_is_not_monitored(tmp_path: Path, capl
     (tmp_path / "client.pem").write_text("garbage")
     assert read_certificate(str(tmp_path / "client.pem")) is None
     assert "its expiry is not monitored" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("subject", "user"), [("CN=web,OU=team", "web"), ("OU=team", ""), ("CN=last,CN=first", "last")]
+)
+def test_user_is_the_common_name_that_the_servers_take(tmp_path: Path, subject: str, user: str) -> None:
+    path = write_certificate(tmp_path / "client.pem", days_left=1, subject=subject)
+    context = ReloadingContext(lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), [path], cert=path, is_monitored=False)
+    assert context.user() == user
+    assert context.certificate() is None
+    Path(path).unlink()
+    assert context.user() == ""

@@ -50,7 +50,7 @@ def run(invocation: Invocation) -> None:
     invocation.read_environment(allow_shadowing=True)
     connect_as_command(invocation, runtime.connection)
     if isinstance(tls := invocation.settings().tls, ReloadingContext):
-        tls.monitor(flags.text("cert"))  # Short commands do not spend the time to parse it.
+        tls.monitor()  # Short commands do not spend the time to parse the certificate.
     register = flags.on("register") if "register" in flags.given else None
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:
