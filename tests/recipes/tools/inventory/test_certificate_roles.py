@@ -292,6 +292,12 @@ async def test_producer_cancels_its_waiting_jobs(secured):
     assert await Queue(web.client, "shop.ship").cancel(await ship.enqueue())
 
 
+async def test_producer_stores_and_removes_a_schedule(secured):
+    _, ship = await add_producer(secured)
+    await ship.schedule("yearly", "0 3 1 1 *")
+    assert await ship.unschedule("yearly")
+
+
 async def test_producer_cannot_claim_a_job(secured, request):
     if needs_etcd(request.node) and newest() == OLD:
         pytest.skip("etcd 3.5.1 lets a producer claim jobs, as docs/versions.md says")

@@ -7,7 +7,7 @@ import importlib
 import io
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
 
@@ -16,7 +16,20 @@ from pydantic import BaseModel
 
 from examples import consumergroup
 from kvserver.errors import Code
-from recipes import Cache, Client, ConfigStore, Cron, Fire, HotConfig, Limit, Queue, RateLimiter, Registry, Topic, Work
+from recipes import (
+    Cache,
+    Client,
+    ConfigStore,
+    Cron,
+    Fire,
+    HotConfig,
+    Limit,
+    Queue,
+    RateLimiter,
+    Registry,
+    Topic,
+    Work,
+)
 from recipes._core.leases.session_source import ExclusiveSessionSource
 from recipes._tools.ctl.cli import main as kvctl
 from recipes._tools.inventory import permissions
@@ -214,6 +227,34 @@ async def use_work(kv: Client, root: Client) -> None:
         assert set(view.workers) <= {"w1"}
 
 
+async def run_until_hook_is_called(run: Callable[..., Awaitable[object]]) -> None:
+    """Run a handler that always fails, until the hook for dead letters has been called."""
+    letters: list[object] = []
+
+    async def fail(item: object) -> None:
+        raise ValueError("by the test")
+
+    running = asyncio.ensure_future(run(fail, on_dead_letter=letters.append))
+    await eventually(lambda: letters or running.done())
+    running.cancel()
+    with suppress(asyncio.CancelledError):
+        await running
+    assert letters
+
+
+async def use_work_with_hook(kv: Client, root: Client) -> None:
+    pool = Work(kv, "hooked-pool", max_tries=1)
+    await pool.submit("a")
+    await run_until_hook_is_called(pool.run)
+
+
+async def use_topic_with_hook(kv: Client, root: Client) -> None:
+    topic = Topic(kv, "hooked")
+    await kv.txn(then=[await topic.prepare_publish("a")])
+    async with topic.consume("audit", max_tries=1) as member:
+        await run_until_hook_is_called(member.run)
+
+
 async def use_service(kv: Client, root: Client) -> None:
     async with Registry(kv).register("payments", "10.0.0.1:80") as registration:
         await registration.update(status="draining")
@@ -274,8 +315,10 @@ async def use_ratelimiter(kv: Client, root: Client) -> None:
     ("recipe", "name", "namespace", "use"),
     [
         ("topic", "orders", "examples/consumergroup/", use_topic),
+        ("topic", "hooked", "", use_topic_with_hook),
         ("cron", "job", "", use_cron),
         ("work", "pool", "", use_work),
+        ("work", "hooked-pool", "", use_work_with_hook),
         ("service", "payments", "", use_service),
         ("service", "payments", "", use_worker_record),
         ("discovery", "payments", "", use_discovery),
@@ -335,18 +378,24 @@ async def test_config_reader_granted_both_a_prefix_and_a_name_can_store_its_sche
 
 
 @pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("name", "use"),
+    [("trimmed", RecipeUse("publish", "trimmed")), ("eu.trimmed", RecipeUse("publish", "eu.", is_prefix=True))],
+    ids=["name", "prefix"],
+)
 async def test_publishers_role_suffices_to_trim_a_topic_and_count_the_losses_of_its_groups(
-    guarded: NodeProcess,
+    guarded: NodeProcess, name: str, use: RecipeUse
 ) -> None:
     async with Client(guarded.endpoint, user="root", password="root") as root:
-        topic = Topic(root, "trimmed")
+        topic = Topic(root, name)
         async with topic.consume("audit"), topic.consume("billing"):
             pass
         await topic.publish("x")
-    grants = grants_for([RecipeUse("publish", "trimmed")], b"")
+    grants = grants_for([use], b"")
     async with as_user(guarded, [grant.permission for grant in grants]) as kv:
-        assert await Topic(kv, "trimmed").trim(keep=0) == 1
-        assert await lost_by_group(kv, TopicKeys("trimmed"), ["audit", "billing"]) == {"audit": 1, "billing": 1}
+        assert await Topic(kv, name).trim(keep=0) == 1
+        assert await lost_by_group(kv, TopicKeys(name), ["audit", "billing"]) == {"audit": 1, "billing": 1}
+        assert await kv.txn(then=[await Topic(kv, name).prepare_publish("y")])
 
 
 async def is_allowed(request: Awaitable[object]) -> bool:
