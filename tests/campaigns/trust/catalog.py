@@ -117,6 +117,8 @@ _MUTATION = Step(
     timeout_seconds=1800,
 )
 
+_NARROW_ROLES = Step("narrow-roles", "The recipes touch only the keys that their roles grant", "make test-narrow-roles")
+
 PLATFORMS = [_MAIN_SUITE, *_SLOW_SUITES, *_OTHER_PLATFORMS]
 """The rows of the table in ``docs/versions.md``."""
 
@@ -355,7 +357,17 @@ CAMPAIGNS = [
 ]
 """The rows of the table in ``docs/trust.md``."""
 
-STEPS = [*_QUICK_CHECKS, _MAIN_SUITE, *_OTHER_PLATFORMS, *_BENCHMARKS, *_SLOW_SUITES, _JITTER, _MUTATION, *CAMPAIGNS]
+STEPS = [
+    *_QUICK_CHECKS,
+    _MAIN_SUITE,
+    *_OTHER_PLATFORMS,
+    *_BENCHMARKS,
+    *_SLOW_SUITES,
+    _JITTER,
+    _NARROW_ROLES,
+    _MUTATION,
+    *CAMPAIGNS,
+]
 """The steps of a release, with the quick ones first. Each lane runs its steps in this order."""
 
 CAMPAIGN_TARGETS = (
