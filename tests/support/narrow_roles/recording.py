@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import pytest
 
@@ -30,7 +30,7 @@ from recipes.pubsub.keys import TopicKeys
 from recipes.service.base import BaseService
 from recipes.service.internals import recipe_uses
 from recipes.service.recipe_use import RecipeUse
-from tests.support.narrow_roles.role import Role, Stack
+from tests.support.narrow_roles.role import Role, Stack, Uses
 
 _KINDS: dict[type, str] = {
     recipes.Barrier: "barrier",
@@ -60,8 +60,9 @@ _KINDS: dict[type, str] = {
 
 _PLUMBING = ("recipes.client", "recipes.sync", "recipes._base", "recipes._core.blocking")
 
+# A connection may outlive its test, and send requests from the background during the next one.
 _services: WeakSet[BaseService[Any]] = WeakSet()
-"""A service may outlive the test that created it."""
+_declared: WeakKeyDictionary[object, Uses] = WeakKeyDictionary()
 
 
 @contextmanager
@@ -86,7 +87,7 @@ class _Recorder:
     """Each ``on_`` method takes the arguments of the method that it observes."""
 
     def __init__(self) -> None:
-        self.roles: defaultdict[object, Role] = defaultdict(Role)
+        self.roles: dict[object, Role] = {}
 
     def on_recipe(self, kind: str, recipe: Any, /, client: Any, name: str = "", *_: object, **options: Any) -> None:
         name = name or options.get("key") or options.get("service", "")
@@ -100,7 +101,7 @@ class _Recorder:
         self._uses(client).add(RecipeUse("subscribe", keys.name, group))
 
     def on_publish(self, service: BaseService[Any], _: object, topic: str, *__: object, **___: object) -> None:
-        self.roles[service].uses[service._runtime.client.namespace].add(RecipeUse("publish", topic))
+        self._role(service).uses[service._runtime.client.namespace].add(RecipeUse("publish", topic))
 
     def on_relay(self, transfer: Transfer, topic: str, *_: object) -> None:
         self._uses(transfer._client).add(RecipeUse("publish", topic))
@@ -119,8 +120,11 @@ class _Recorder:
                 editors = [use._replace(kind="config-editor") for use in uses if use.kind == "config"]
                 role.uses[owner._runtime.client.namespace].update(uses, editors)
 
+    def _role(self, owner: object) -> Role:
+        return self.roles.setdefault(owner, Role(_declared.setdefault(owner, defaultdict(set))))
+
     def _uses(self, client: Any) -> set[RecipeUse]:
-        return self.roles[_owner(client._core.channel)].uses[client.namespace]
+        return self._role(_owner(client._core.channel)).uses[client.namespace]
 
     def _declare(self, client: Any, kind: str, names: Iterable[str]) -> None:
         # A recipe must not rely on the grants of the recipes that it is built from. A view is no such part: whichever
@@ -131,7 +135,7 @@ class _Recorder:
 
     def _request(self, channel: Channel, needs: Iterable[Need]) -> None:
         if stack := _library_stack(skips_wrappers=True):
-            self.roles[_owner(channel)].requests.add((tuple(needs), stack))
+            self._role(_owner(channel)).requests.add((tuple(needs), stack))
 
 
 def _library_stack(*, skips_wrappers: bool = False) -> Stack:

@@ -24,6 +24,9 @@ from recipes.service.recipe_use import RecipeUse
 Stack: TypeAlias = tuple[str, ...]
 """The library's functions that led to a request, as ``module:name``, with the innermost first."""
 
+Uses: TypeAlias = defaultdict[bytes, set[RecipeUse]]
+"""The recipes that a connection has declared, by namespace."""
+
 
 class Side(NamedTuple):
     """One side of a recipe: the grant for the whole recipe, and the narrower one that replaces it."""
@@ -40,7 +43,10 @@ SIDES = {
         r"recipes\.jobs\.schedules\.store:ScheduleStore\.(put|remove)",
         r"recipes\.integrations\._outbox\.transfer:",
     ),
-    Side("topic", "publish"): (r"recipes\.pubsub\.topic:Topic\.(prepare_)?publish", r"recipes\.pubsub\.retention:"),
+    Side("topic", "publish"): (
+        r"recipes\.pubsub\.topic:Topic\.(prepare_)?publish",
+        r"recipes\.pubsub\.(retention|handled_messages):",
+    ),
     Side("topic", "broadcast"): (
         r"recipes\.pubsub\.subscriber:",
         # A member also has the grant for its own group. Tests call the excluded modules without a member.
@@ -77,11 +83,11 @@ class Role:
     """What a connection has declared and requested.
 
     Attributes:
-        uses: The recipes that it has declared, by namespace.
+        uses: The recipes that it has declared.
         requests: The needs of each request, with the functions that sent it.
     """
 
-    uses: defaultdict[bytes, set[RecipeUse]] = field(default_factory=lambda: defaultdict(set))
+    uses: Uses
     requests: set[tuple[tuple[Need, ...], Stack]] = field(default_factory=set)
 
     def violations(self) -> Iterator[str]:
