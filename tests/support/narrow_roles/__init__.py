@@ -23,6 +23,10 @@ NARROW_ROLES = bool(os.environ.get("RECIPES_NARROW_ROLES"))
 EXEMPT_FILES = {
     # An enum member as a name has two spellings, and a grant covers one. The library warns about such a name.
     "test_enum_names.py",
+    # These raise an interrupt at each point of a call, which would include the points in the check's own code.
+    "test_block_exits.py",
+    "test_interrupts.py",
+    "test_loop_bypass.py",
 }
 """The test files that run without the check. :data:`.role.EXEMPT` has the functions that it ignores."""
 
