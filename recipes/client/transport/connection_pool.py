@@ -21,6 +21,7 @@ import asyncio
 import random
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from contextvars import Context
 
 from kvserver.errors import Code
@@ -215,10 +216,27 @@ class Pool:
     async def _dial(self, candidates: Sequence[Server]) -> Server:
         reasons = []
         causes: list[type] = []
+        first_attempts = set(candidates)
+        have_all_failed = asyncio.Event()
 
         async def open_connection(server: Server) -> Server:
-            await self._open(server)
-            return server
+            while True:
+                try:
+                    await self._open(server)
+                except (OSError, GrpcError) as error:
+                    first_attempts.discard(server)
+                    if not first_attempts:
+                        have_all_failed.set()
+                    if not self._rounds_timed_out or isinstance(error.__cause__, TimeoutError):
+                        raise
+                    # The other endpoints get a longer wait, but may never respond. This one may be back sooner.
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(self._config.dial_timeout_seconds):
+                            await have_all_failed.wait()
+                    if have_all_failed.is_set():
+                        raise
+                else:
+                    return server
 
         def keep_as_spare(server: Server) -> None:
             if server.connection is not None:
@@ -233,8 +251,7 @@ class Pool:
 
         server = await first_to_connect(candidates, open_connection, keep_as_spare, record_failure)
         if len(candidates) == len(self._servers):  # Otherwise this is a hedge, and the active server is left out.
-            # A failed member refuses connections, while the others queue its clients. As long as most members keep the
-            # client waiting, the rest have no quorum, so there is no hurry to try them again.
+            # A failed member refuses connections, while the others queue its clients.
             has_timed_out = server is None and 2 * causes.count(TimeoutError) > len(causes)
             self._rounds_timed_out = self._rounds_timed_out + 1 if has_timed_out else 0
         if server is None:
