@@ -109,12 +109,15 @@ class ProblemRecord:
         members are busiest, in order to store a problem that is about to end.
         """
         channel = self._client._core.channel
-        while channel.is_disconnected and self._current():
+        is_outage = channel.is_disconnected
+        while is_outage and self._current():
             try:
                 await channel.connection(RECONNECT_WAIT_SECONDS)
             except (ClientError, ClosedError) as error:
                 logger.debug("service %s: the problem record waits for a connection: %s", self._service, error)
             await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+            # A connection that has closed again is no reason to keep waiting, because a proxy may close every idle one.
+            is_outage = channel.is_unreachable
 
     async def _write(self, session: Session | None) -> None:
         self._written = self._current()
