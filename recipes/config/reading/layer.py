@@ -43,6 +43,7 @@ class Stored(NamedTuple):
     active: Candidate
     rollout: State
     is_reachable: bool
+    revision: int
 
 
 class Layer:
@@ -101,6 +102,7 @@ class Layer:
         self.on_progress: Callable[[], None] | None = None
         self._announced: Progress | None = None
         self._seen = (0, 0)  # the active and the canary version that were last applied or rejected
+        self._loaded_revision = 0  # of the document's mirror, at the last reload
         self._before_canary: Candidate | None = None  # the last version in use that was not a canary
         self._cached: State = {}  # from before this process started
         self._was_stored = False  # distinguishes a deleted configuration from one that never existed
@@ -119,9 +121,8 @@ class Layer:
     def read(self) -> Stored:
         """Return the mirrored state."""
         watched = self.watched
-        return Stored(
-            Candidate(*watched.raw_in(watched.document.state)), dict(watched.rollout.state), watched.is_reachable
-        )
+        active = Candidate(*watched.raw_in(watched.document.state))
+        return Stored(active, dict(watched.rollout.state), watched.is_reachable, watched.document.revision)
 
     # choosing a version
 
@@ -219,6 +220,7 @@ class Layer:
         if not choice.candidate.is_staged:
             self._before_canary = choice.candidate
         self._seen = (stored.active.version, newest_revision(stored.rollout))
+        self._loaded_revision = stored.revision
         uses_document = bool(choice.candidate.raw) and not choice.candidate.is_staged
         self._was_stored |= bool(stored.active.raw) or uses_document
         if is_online and not choice.candidate.is_staged:
@@ -236,6 +238,19 @@ class Layer:
         self.rejections = [known.get(_identity(one.candidate)) or self._worded(one) for one in choice.rejections]
         self._report_rejections(choice.candidate)
         return [one.error for one in self.rejections if _identity(one.candidate) not in known]
+
+    def has_loaded(self, revision: int, *, changes_canary: bool) -> bool:
+        """Return whether a reload has applied or rejected a write.
+
+        Args:
+            revision: The revision of the write.
+            changes_canary: Whether the write has also changed the canary rollout, if there is one.
+        """
+        _, canary_version = self._seen
+        uses_canary = self.in_use is not None and self.in_use.is_staged
+        # The document and the canary rollout have separate watches, so either change may arrive first.
+        is_canary_outdated = changes_canary and uses_canary and canary_version < revision
+        return self._loaded_revision >= revision and not is_canary_outdated
 
     def cache_records(self, stored: Stored, used: Candidate) -> State:
         """Return the records with which a later process can start where this one is."""
