@@ -1,0 +1,238 @@
+"""The exit waits briefly for the validators and listeners that are running, after all ``atexit`` hooks."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from textwrap import dedent
+
+import pytest
+
+from recipes.sync import Client, Lock
+from tests.support.platforms import needs_fork, needs_signals
+from tests.support.waiting import SECONDS_MAX
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
+
+PROGRAM = """
+import atexit, sys, threading, time
+
+early_hooks = []
+atexit.register(lambda: [hook() for hook in early_hooks])  # It runs after the library's own hooks.
+
+from pydantic import BaseModel, field_validator
+
+from recipes.client.event_loops import background, exit_wait
+from recipes.sync import *
+from tests.support.waiting import until
+
+exit_wait.WAIT_SECONDS_MAX = 3600  # A needless wait fails the test, and a slow machine does not.
+is_running = threading.Event()
+
+def say(*words):
+    print(*words, flush=True)
+
+def run_into_the_wait(name):
+    is_running.set()
+    until(lambda: exit_wait._is_waiting)
+    time.sleep(0.2)  # Without the wait, the process would have ended by now.
+    say(name, "returned")
+
+def hang(*_):
+    is_running.set()
+    threading.Event().wait()
+
+validators = {}
+
+class Settings(BaseModel):
+    size: int = 0
+
+    @field_validator("size")
+    @classmethod
+    def check(cls, size):
+        validators.get(size, lambda: None)()
+        return size
+
+def open_settings():
+    global kv, settings
+    kv = Client(sys.argv[1], namespace=sys.argv[2], timeout=60)
+    settings = HotConfig(kv, "c", model=Settings, default=Settings()).open()
+
+def reject(count=1):
+    for _ in range(count):
+        refused = settings.refused
+        kv.put("c", "{")
+        settings.wait_refused(refused + 1)
+"""
+
+
+@pytest.fixture
+def command(endpoint: str, namespace: str):
+    return lambda body: [sys.executable, "-c", PROGRAM + dedent(body), endpoint, namespace]
+
+
+def output_of(command: list[str]) -> list[str]:
+    """Run a program that must end cleanly, and return its lines."""
+    done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX)
+    assert done.returncode == 0, done.stderr
+    assert "Traceback" not in done.stderr
+    return done.stdout.splitlines()
+
+
+def test_exit_waits_for_a_running_validator(command) -> None:
+    program = """
+        open_settings()
+        validators[1] = lambda: run_into_the_wait("the validator")
+        kv.put("c", {"size": 1})
+        is_running.wait()
+    """
+    assert output_of(command(program)) == ["the validator returned"]
+
+
+def test_exit_waits_for_a_running_listener_and_drops_its_queued_calls(command) -> None:
+    program = """
+        open_settings()
+        settings.on_invalid(lambda error: run_into_the_wait("the listener"))
+        reject(3)
+        is_running.wait()
+    """
+    assert output_of(command(program)) == ["the listener returned"]
+
+
+def test_no_validation_starts_during_the_wait(command) -> None:
+    program = """
+        import asyncio
+
+        def validate_during_the_wait(error):
+            is_running.set()
+            until(lambda: exit_wait._is_waiting)
+            background.on_background_thread = lambda: True
+            background.post = lambda function, argument: loop.call_soon_threadsafe(function, argument)
+            loop = asyncio.new_event_loop()
+            try:
+                loop.run_until_complete(background.call_user_code(say, "validated"))
+            except asyncio.CancelledError:
+                say("refused")
+
+        open_settings()
+        settings.on_invalid(validate_during_the_wait)
+        reject()
+        is_running.wait()
+    """
+    assert output_of(command(program)) == ["refused"]
+
+
+def test_earlier_exit_hook_can_wait_for_the_queued_calls_of_a_listener(command) -> None:
+    program = """
+        open_settings()
+        calls = []
+        may_return = threading.Event()
+        settings.on_invalid(lambda error: calls.append(may_return.wait()))
+        reject(3)
+
+        def flush():
+            may_return.set()
+            until(lambda: len(calls) == 3)
+            say("flushed", settings.current.size)
+
+        early_hooks.append(flush)
+        atexit.register(lambda: say("updated", settings.publish(Settings(size=5)) == settings.version))
+    """
+    assert output_of(command(program)) == ["updated True", "flushed 5"]
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="this Python starts no thread in an exit hook")
+def test_earlier_exit_hook_can_be_the_first_to_use_settings(command) -> None:
+    program = """
+        def record_run():
+            open_settings()
+            settings.update(size=5)
+            say("updated", settings.current.size)
+            validators[1] = lambda: run_into_the_wait("the validator")
+            kv.put("c", {"size": 1})
+            is_running.wait()
+
+        early_hooks.append(record_run)
+    """
+    assert output_of(command(program)) == ["updated 5", "the validator returned"]
+
+
+def test_listener_that_calls_the_library_during_the_wait_is_not_logged_as_failed(command) -> None:
+    program = """
+        def read_during_the_wait(error):
+            is_running.set()
+            until(lambda: exit_wait._is_waiting)
+            kv.get("c")
+
+        open_settings()
+        settings.on_invalid(read_during_the_wait)
+        reject()
+        is_running.wait()
+    """
+    assert output_of(command(program)) == []
+
+
+def test_wait_for_a_listener_that_hangs_is_limited(command) -> None:
+    program = """
+        open_settings()
+        settings.on_invalid(hang)
+        reject()
+        is_running.wait()
+        exit_wait.WAIT_SECONDS_MAX = 0.01
+    """
+    assert output_of(command(program)) == []
+
+
+@needs_signals
+def test_locks_are_released_before_the_wait_which_ctrl_c_ends(command, endpoint: str, namespace: str) -> None:
+    program = """
+        import signal
+
+        def report_the_wait(error):
+            is_running.set()
+            until(lambda: exit_wait._running and exit_wait._is_waiting)
+            say("waiting")
+            hang()
+
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        open_settings()
+        Lock(kv, "x", ttl=600).acquire()
+        settings.on_invalid(report_the_wait)
+        reject()
+        is_running.wait()
+    """
+    with subprocess.Popen(command(program), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout.readline() == "waiting\n"
+            with Client(endpoint, namespace=namespace) as kv:
+                assert Lock(kv, "x").holder() is None
+            process.send_signal(signal.SIGINT)
+            _, log = process.communicate(timeout=SECONDS_MAX)
+        finally:
+            process.kill()
+    assert process.returncode == 0
+    assert "Traceback" not in log
+
+
+@needs_fork
+def test_forked_child_runs_validators_and_does_not_wait_for_the_calls_of_its_parent(command) -> None:
+    program = """
+        import os, warnings
+
+        warnings.simplefilter("ignore", DeprecationWarning)
+        open_settings()
+        settings.on_invalid(lambda error: run_into_the_wait("the listener") if os.getpid() == parent else None)
+        parent = os.getpid()
+        reject()
+        is_running.wait()
+        for drops_hooks in (False, True):
+            if not (child := os.fork()):
+                if drops_hooks:  # as a child of multiprocessing does
+                    atexit._clear()
+                settings.update(size=5 + drops_hooks)
+                say("updated", settings.current.size)
+                os._exit(0) if drops_hooks else sys.exit()
+            os.waitpid(child, 0)
+    """
+    assert output_of(command(program)) == ["updated 5", "updated 6", "the listener returned"]
