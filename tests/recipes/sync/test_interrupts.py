@@ -124,6 +124,19 @@ def test_interrupted_lock_reentry_keeps_the_outer_hold(kv: Client) -> None:
 
 
 @pytest.mark.slow
+def test_interrupt_releases_the_lock_once_the_block_of_its_handle_has_begun(kv: Client) -> None:
+    lock = sync.Lock(kv, "x", ttl=TTL)
+    enter_and_leave(lock.acquire())
+    for point in each_point():
+        held = lock.acquire()
+        point.run(lambda: enter_and_leave(held))  # noqa: B023
+        if {"__get__", "__enter__"} & set(point.stack) or point.stack[:1] in (["enter_and_leave"], ["<lambda>"]):
+            with suppress(sync.NotHeldError):  # the interrupt may have come before the block had begun
+                lock.release()
+        until(lambda: not leased(kv), point.__repr__)
+
+
+@pytest.mark.slow
 def test_interrupted_lock_release_either_frees_the_lock_or_can_be_called_again(kv: Client) -> None:
     lock = sync.Lock(kv, "x", ttl=TTL)
     for point in each_point():
