@@ -190,3 +190,24 @@ def test_copy_that_has_its_primary_key_is_not_reported(session, caplog):
 def test_copy_of_an_unsaved_object_without_a_primary_key_is_not_reported(session, caplog):
     assert to_payload(Order(total=50).model_copy()) == b'{"total":50}'
     assert not caplog.messages
+
+
+@each_encoder
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_partial_copy_is_encoded_with_a_warning_that_may_be_ignored(session, encode, caplog):
+    order = committed(session, Order(id=1, total=50))
+    session.refresh(order)
+    assert b'"id":1' in encode(order.copy(include={"id", "total"}))
+    assert not caplog.messages
+    for _ in range(2):
+        assert b'{"total":50}' in encode(order.copy(include={"total"}))
+    (warning,) = caplog.messages
+    assert "Order (id), so it is stored without them: ignore this if your copy leaves them out on purpose" in warning
+
+
+@each_encoder
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_partial_copy_of_an_expired_object_is_rejected(session, encode):
+    order = committed(session, Order(id=1, total=50))
+    with pytest.raises(ValueError, match=r"copy of Order .*call session.refresh\(\) on the original"):
+        encode(order.copy(include={"total"}))
