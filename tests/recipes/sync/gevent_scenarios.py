@@ -172,6 +172,7 @@ def alarms() -> None:
 
 
 POOL_MODULES = (
+    "recipes.client.event_loops.exit_wait",
     "recipes.client.event_loops.thread_pool",
     "recipes._core.blocking.threads",
     "recipes._core.blocking.owner",
@@ -199,7 +200,7 @@ def interrupted_pools() -> None:
         SerialExecutor(done.add).submit(("heard",))
 
     interrupts = 0
-    for step in range(1, 40):
+    for step in range(1, 46):
         done: set[str] = set()
         countdown = step
         sys.setprofile(profile)
