@@ -158,6 +158,16 @@ def test_earlier_exit_hook_can_be_the_first_to_use_settings(command) -> None:
     assert output_of(command(program)) == ["updated 5", "the validator returned"]
 
 
+def test_program_that_runs_the_exit_hooks_itself_can_still_use_settings(command) -> None:
+    program = """
+        atexit._run_exitfuncs()  # as a test of an exit hook does
+        open_settings()
+        settings.update(size=5)
+        say("updated", settings.wait_for(lambda current: current.size == 5).size)
+    """
+    assert output_of(command(program)) == ["updated 5"]
+
+
 def test_listener_that_calls_the_library_during_the_wait_is_not_logged_as_failed(command) -> None:
     program = """
         def read_during_the_wait(error):
