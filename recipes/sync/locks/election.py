@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import timedelta
     from types import TracebackType
+    from typing import Self
 
     from recipes._base.serialization import Storable
     from recipes.locks.election import Leader
@@ -64,6 +65,20 @@ class Leadership(Held):
             True if this candidate was still the leader, False if leadership had been lost.
         """
         return finish(self._inner.resign())
+
+    def __enter__(self) -> Self:
+        undoable = entering(self, self._inner)
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
+
+    @watched
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        leave(self._inner, kind, error, traceback)
 
 
 class Election(BlockingProxy):
@@ -113,6 +128,9 @@ class Election(BlockingProxy):
 
     def campaign(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> Leadership:
         """Campaign and wait until elected.
+
+        The returned handle is a context manager, whose exit resigns. Prefer :meth:`lead`, because an interrupt between
+        this call and the start of the block leaves this process the leader.
 
         Args:
             value: The value to proclaim. Defaults to the host name and process ID.
