@@ -1,7 +1,8 @@
 """Warns about jobs that no worker will run: in a process that keeps enqueueing, and in a release that drops a task.
 
-Both checks are advice, and are skipped if they fail. They read beyond a service's own role, so a client that signs in
-does not try: its denied requests would look like a misconfiguration. The tools report the same to its operators.
+Both checks are advice, and are skipped if they fail. They read beyond a service's own role, so a client with a password
+does not try: its denied requests would look like a misconfiguration. The tools report the same to its operators. A
+client with only a certificate does try, because its cluster may use TLS without authentication.
 """
 
 from __future__ import annotations
