@@ -40,7 +40,8 @@ class Client(BlockingProxy):
         timeout: The default deadline for each call, in seconds.
         dial_timeout: The connect timeout for each endpoint, in seconds. A single endpoint that has just refused or
             closed a connection gets three times as long, because a restarted server has to accept all its clients.
-            While all endpoints time out, a connection that was accepted may wait up to eight times as long.
+            While most endpoints time out, a connection that was accepted may wait up to eight times as long. With TLS,
+            the timeout starts again after the handshake.
         tls: A :class:`~recipes.client.transport.tls.Tls` with your certificate paths, or an ``ssl.SSLContext``. By
             default, ``https://`` endpoints are verified against the system trust store.
         user: The user name to authenticate with.
