@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import ssl
 import sys
@@ -30,6 +31,9 @@ COMMITS = {CURRENT: "", LATEST_VERSION: LATEST, "0.7.0": V0_7, COMPARED_RELEASE:
 RECENT_RELEASES = [release for release in COMMITS if release != COMPARED_RELEASE]
 
 KINDS = ["handlers", "registered"]
+
+SERVICE_INSTANCES = 100
+"""The size of each service of a registered fleet. An instance then watches as many others in a fleet of any size."""
 
 FAILURES_BY_MEMBERS: dict[int, dict[str, servers.Failure]] = {
     1: {"restart": servers.restart, "throttled": servers.throttled_restart},
@@ -62,7 +66,8 @@ def measure(results: Results, rows: list[str], arguments: argparse.Namespace) ->
     """Add some rows to a column, with its release's server and library. Rows with as many members share a fleet."""
     release, size = results.release, results.size
     has_handlers = results.kind == "handlers"
-    new_scenario = HandlerScenario if has_handlers else partial(RegisteredScenario, services=arguments.services)
+    services = arguments.services or math.ceil(size / SERVICE_INSTANCES)
+    new_scenario = HandlerScenario if has_handlers else partial(RegisteredScenario, services=services)
     commit = COMMITS[release]
     program = server(commit) if commit else OURS
     library = checkout(commit) if commit else None
@@ -110,7 +115,9 @@ def main() -> int:
     parser.add_argument("--releases", nargs="+", choices=COMMITS, default=RECENT_RELEASES, help="whose code runs")
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, help="what to measure")
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="what the instances do")
-    parser.add_argument("--services", type=int, default=10, help="how many services a registered fleet consists of")
+    parser.add_argument(
+        "--services", type=int, default=0, help=f"the services of a registered fleet; 0 for one per {SERVICE_INSTANCES}"
+    )
     parser.add_argument("--secured", action="store_true", help="use --join, client certificates and a role")
     parser.add_argument("--ttl", type=int, default=TTL_SECONDS, help="the TTL of the instances' leases, in seconds")
     parser.add_argument("--turns", type=int, default=3, help="how often the releases take turns, with new fleets")
