@@ -144,7 +144,7 @@ def test_plugin_fixtures_give_each_test_an_empty_store(pytester: pytest.Pytester
             await kv.put("k", "v")
         """
     )
-    result = pytester.runpytest_inprocess("-o", "asyncio_default_fixture_loop_scope=function")
+    result = pytester.runpytest_inprocess("-pno:anyio", "-o", "asyncio_default_fixture_loop_scope=function")
     result.assert_outcomes(passed=2)
 
 

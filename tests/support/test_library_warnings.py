@@ -31,6 +31,6 @@ TESTS = """
 def test_only_unexpected_warnings_of_the_library_fail_a_test(pytester):
     pytester.makeini("[pytest]\nmarkers = only_warnings")
     pytester.makepyfile(TESTS)
-    result = pytester.runpytest_inprocess("-ptests.support.library_warnings", "-pno:asyncio")
+    result = pytester.runpytest_inprocess("-ptests.support.library_warnings", "-pno:asyncio", "-pno:anyio")
     result.assert_outcomes(passed=1, failed=2)
     result.stdout.fnmatch_lines(["recipes.locks: waiting for itself", "recipes: in a child"])

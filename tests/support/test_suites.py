@@ -10,7 +10,7 @@ pytest_plugins = ["pytester"]
 
 
 def passed(pytester: pytest.Pytester, *options: str) -> set[str]:
-    recorder = pytester.inline_run("-ptests.support.suites", "-pno:asyncio", *options)
+    recorder = pytester.inline_run("-ptests.support.suites", "-pno:asyncio", "-pno:anyio", *options)
     return {report.nodeid.partition("::")[2] for report in recorder.listoutcomes()[0]}
 
 
