@@ -22,10 +22,10 @@ async def main(kv: Client) -> None:
         result = await kv.txn(when=[held.guard()], then=[Put("examples/result", value)])
         return "write accepted" if result.succeeded else "write rejected"
 
-    async with Lock(kv, "examples/lock", ttl=10, owner="ada", timeout=30) as ada:
+    async with Lock(kv, "examples/lock", ttl=10, owner="ada", timeout=5) as ada:
         print("ada holds the lock:", await write(ada, "by ada"))
 
-    async with Lock(kv, "examples/lock", ttl=10, owner="bob", timeout=30) as bob:
+    async with Lock(kv, "examples/lock", ttl=10, owner="bob", timeout=5) as bob:
         print("bob holds the lock:", await write(bob, "by bob"))
         # Without the guard, this would overwrite bob's result.
         print("ada no longer holds it:", await write(ada, "by ada"))
