@@ -72,7 +72,7 @@ def expired_certificate(reader: Reader) -> None:
     )
     file.write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
     screen = on_terminal(reader, "ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl get greeting --command-timeout=2s")
-    look_up(screen, "has expired", "certificate-expired")
+    look_up(screen, "certificate has expired", "certificate-expired")
     reader.follow("static-clusters#renew-certificates")
 
 
@@ -102,7 +102,7 @@ def wrong_clock(reader: Reader) -> None:
         "with Client.from_env() as kv: Queue(kv, 'mail').put('later', delay=60)"
     )
     screen = reader.desk.run(f"/opt/kvserver/bin/python -c {shlex.quote(program)}")
-    look_up(screen, "this machine's clock is", "clock-skew")
+    look_up(screen, "the servers' time", "clock-skew")
 
 
 def two_members_with_one_name(reader: Reader) -> None:
