@@ -140,19 +140,20 @@ async def test_older_role_starts_without_a_warning_if_nothing_is_rejected(secure
 # The plan
 
 
-async def plan(account: Account, *, code: int) -> dict[str, Any]:
+async def plan(account: Account, *flags: str, code: int) -> dict[str, Any]:
     global planned
     planned = Service("shop", namespace=account.namespace)
     planned.config(SETTINGS, Settings, default=Settings())
-    return json.loads(await account.kvctl("plan", "--strict", f"{__name__}:planned", "-w", "json", code=code))
+    return json.loads(await account.kvctl("plan", "--strict", f"{__name__}:planned", "-w", "json", *flags, code=code))
+
+
+def unchecked(found: dict[str, Any]) -> dict[str, str]:
+    return {one["subject"]: one["reason"] for one in found["unchecked"]}
 
 
 async def test_strict_plan_accepts_a_role_without_the_history_but_not_without_the_settings(secured):
     shop = await secured.add_user("shop")
     await secured.grant(shop, [RecipeUse("config", SETTINGS), RecipeUse("problems", "shop")])
-
-    def unchecked(found: dict[str, Any]) -> dict[str, str]:
-        return {one["subject"]: one["reason"] for one in found["unchecked"]}
 
     complete = unchecked(await plan(shop, code=0))
     assert "the service's permissions" not in complete
@@ -165,6 +166,20 @@ async def test_strict_plan_accepts_a_role_without_the_history_but_not_without_th
     await secured.root.kvctl("role", "revoke-permission", shop.name, secured.namespace + SETTINGS)
     (finding,) = (await plan(shop, code=7))["findings"]
     assert (finding["kind"], finding["subject"]) == ("permission_missing", f"user {shop.name!r}")
+
+
+async def test_strict_plan_passes_with_the_certificate_of_a_pipeline_that_has_no_role_of_the_service(secured):
+    pipeline = await secured.add_user("pipeline", "pw")
+    await secured.grant(pipeline, [RecipeUse("read", "services"), RecipeUse("write", "config/")])
+
+    found = await plan(pipeline, code=0)
+    assert not found["findings"]
+    reason = unchecked(found)["the service's permissions"]
+    assert f"user {pipeline.name!r} has no role of this service" in reason
+    assert f"kvctl role grant-service {pipeline.name} " in reason
+
+    (finding,) = (await plan(pipeline, f"--user={pipeline.name}:pw", code=7))["findings"]
+    assert finding["kind"] == "permission_missing"
 
 
 # The list commands and the console
