@@ -182,6 +182,13 @@ async def test_strict_plan_passes_with_the_certificate_of_a_pipeline_that_has_no
     assert finding["kind"] == "permission_missing"
 
 
+async def test_plan_of_a_renamed_service_reports_that_the_role_of_its_old_name_is_not_enough(secured):
+    store = await secured.add_user("store")
+    await secured.grant(store, [RecipeUse("config", SETTINGS), RecipeUse("service", "store")])
+    (finding,) = (await plan(store, "--renamed-from=store", code=7))["findings"]
+    assert finding["effect"] == "it lacks permissions for: problems shop"
+
+
 # The list commands and the console
 
 
