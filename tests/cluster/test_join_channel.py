@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -98,3 +99,14 @@ async def test_join_protocol_sends_no_request_without_mutual_authentication(tmp_
         with pytest.raises(NoResponseError, match="not accepted"):
             await call(url, token, {"ask": "standing"})
     assert not heard
+
+
+@pytest.mark.asyncio
+async def test_join_protocol_tells_a_closed_connection_from_a_refused_one() -> None:
+    async with await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        with pytest.raises(NoResponseError, match="the connection was closed: no peer port"):
+            await call(url, TOKEN, {"ask": "standing"})
+    with pytest.raises(NoResponseError) as refused:
+        await call(url, TOKEN, {"ask": "standing"})
+    assert "was closed" not in str(refused.value)

@@ -92,6 +92,14 @@ def test_path_environment_variable_with_literal_quotes_is_rejected_unless_data_e
         assert "continuing with the files" in config.notices[-1]
 
 
+@pytest.mark.parametrize(
+    ("name", "warnings"), [("''", 1), ("'a'", 1), ("'", 0), ("'a", 0), ("a'", 0), ("'a\"", 0), ("aba", 0)]
+)
+def test_only_a_matching_pair_of_quotation_marks_causes_a_warning(name: str, warnings: int) -> None:
+    config = Config.load([], {"ETCD_INITIAL_CLUSTER_TOKEN": name})
+    assert (config.initial_cluster_token, len(config.notices)) == (name, warnings)
+
+
 def test_loading_the_settings_does_not_access_the_backup_volume(monkeypatch: pytest.MonkeyPatch) -> None:
     """The volume may hang."""
     accessed: list[Path] = []

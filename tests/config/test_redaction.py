@@ -60,11 +60,20 @@ def test_warning_omits_the_login_of_a_url():
     assert notice.startswith('ETCD_CORS is "http://<secret>@one": the quotation marks')
 
 
-@pytest.mark.parametrize("line", ["discovery-password: *hunter2", "discovery-proxy: [http://ann:hunter2@one"])
-def test_syntax_error_in_a_file_with_a_password_has_only_its_position(tmp_path, line):
+@pytest.mark.parametrize(
+    ("line", "column"), [("discovery-password: *hunter2", 21), ("discovery-proxy: [http://ann:hunter2@one", 41)]
+)
+def test_syntax_error_in_a_file_with_a_password_has_only_its_position(tmp_path, line, column):
     path = tmp_path / "kvserver.yaml"
     path.write_text(f"name: one\n{line}")
-    with pytest.raises(ConfigError, match=r"is not YAML: syntax error in line 2, column \d+$"):
+    with pytest.raises(ConfigError, match=f"is not YAML: syntax error in line 2, column {column}$"):
+        Config.load([f"--config-file={path}"], {})
+
+
+def test_syntax_error_in_a_file_without_a_password_is_described(tmp_path):
+    path = tmp_path / "kvserver.yaml"
+    path.write_text("name: *one")
+    with pytest.raises(ConfigError, match="is not YAML: found undefined alias 'one'"):
         Config.load([f"--config-file={path}"], {})
 
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from h2 import events
@@ -18,8 +19,9 @@ from h2.settings import SettingCodes
 
 from kvserver import limits
 from kvserver.proto.rpc_pb2 import RangeResponse
+from kvserver.web import routing
 from tests.support.certificates import TestAuthority
-from tests.web.support import Answer, Raw, Served, serving
+from tests.web.support import Answer, Raw, Served, needs_websockets, serving
 from tests.web.test_tls import REFUSAL, secure
 
 pytestmark = pytest.mark.asyncio
@@ -192,6 +194,18 @@ async def test_http2_body_that_contradicts_content_length_is_rejected(length: st
 async def test_http2_rejects_headers_that_are_invalid_in_http1(path: str, headers: dict[str, str]) -> None:
     async with serving() as served, connected(served) as client:
         assert (await client.request("GET", path, b"", headers)).status == 400
+
+
+@needs_websockets
+async def test_http2_rejects_a_websocket_handshake_and_keeps_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    load = Mock()
+    monkeypatch.setattr(routing, "_load_websockets", load)
+    async with serving() as served, connected(served) as client:
+        client.h2.config.normalize_outbound_headers = False  # It would remove the header.
+        answer = await client.request("GET", "/v3/watch", b"", {"upgrade": "websocket"})
+        assert (answer.status, answer.body.strip()) == (400, b"400 Bad Request: a WebSocket needs HTTP/1.1")
+        assert (await client.request("GET", "/version")).status == 200
+    load.assert_not_called()
 
 
 async def test_http2_resets_only_unary_requests_whose_body_stalls() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import product
 
 import pytest
 from google.protobuf import json_format
@@ -206,6 +207,48 @@ def test_json_splitter_accepts_the_same_input_as_pythons_json(text: str) -> None
             while text[position:].strip(" \n"):
                 position += len(text[position:]) - len(text[position:].lstrip(" \n"))
                 position = decoder.raw_decode(text, position)[1]
+
+
+def split(text: str) -> list[bytes] | None:
+    """Return the values in a text, or None if it is not JSON."""
+    splitter = Splitter()
+    try:
+        return list(splitter.feed(text.encode()).values()) + splitter.finish()
+    except JsonError:
+        return None
+
+
+def is_json(text: str) -> bool:
+    try:
+        json.loads(text)
+    except ValueError:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("frame", "tokens", "length_max"),
+    [
+        ("[%s]", "01-+.eE", 5),
+        ("[%s]", ["1", " ", ",", ":", "[", "]", "{", "}", '""'], 4),
+        ("{%s}", ['"":', '""', "0", " ", ",", ":", "{}"], 5),
+        ('["%s"]', ["\\", "\\u", "00", "e", "n", "g", '"', "\n", " "], 4),
+        ("[%s]", ["tru", "e", "fals", "nul", "l", " ", ","], 3),
+    ],
+    ids=["numbers", "arrays", "objects", "strings", "literals"],
+)
+def test_json_splitter_agrees_with_pythons_json_on_every_short_text(frame, tokens, length_max) -> None:
+    for length in range(length_max + 1):
+        for parts in product(tokens, repeat=length):
+            text = frame % "".join(parts)
+            assert (split(text) == [text.encode()]) == is_json(text), text
+
+
+def test_cleared_json_splitter_holds_no_input() -> None:
+    splitter = Splitter().feed(b'{"a":')
+    assert splitter.pending_bytes == 5
+    splitter.clear()
+    assert splitter.pending_bytes == 0
 
 
 def test_json_parser_returns_the_first_value_and_ignores_trailing_data() -> None:

@@ -233,6 +233,28 @@ async def test_stalled_http_request_body_closes_the_connection(monkeypatch: pyte
 
 
 @pytest.mark.asyncio
+async def test_limit_for_a_stalled_body_spares_a_request_that_awaits_its_response(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "HTTP_BODY_PAUSE_SECONDS", 0.5)
+    async with serving() as served:
+        waiting = await served.connect()
+        # A chunked body keeps the request off the fast path, which has no such limit.
+        head = b"POST /v3/kv/compaction HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
+        await waiting.send(head + b"2\r\n{}\r\n0\r\n\r\n")
+        await eventually(lambda: served.rpcs.waiting)
+        stalled = await served.connect()
+        await stalled.send(PUT[:-3])
+        assert await stalled.ended() == b""
+
+        ((responder, stream_id),) = served.rpcs.waiting
+        responder.respond(stream_id, b"")
+        assert (await waiting.answer()).status == 200
+        for client in (waiting, stalled):
+            await client.close()
+
+
+@pytest.mark.asyncio
 async def test_listener_reports_a_port_in_use_with_the_flag_url_and_a_fix() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         url = f"http://127.0.0.1:{taken.getsockname()[1]}"

@@ -164,6 +164,12 @@ async def test_update_warns_once_despite_a_canary_and_a_retry(
     assert len(warnings_in(caplog)) == 1
 
 
+async def test_search_for_secrets_ends_in_a_value_that_contains_itself() -> None:
+    value: list[object] = [SecretStr("s3cret")]
+    value.append({"parent": value})
+    assert secret_check._secrets(value) == {"s3cret"}
+
+
 async def test_refused_write_does_not_warn(kv: Client, model: Any, caplog: pytest.LogCaptureFixture) -> None:
     await kv.put("c", {})
     async with HotConfig(kv, "c", model=model) as settings:

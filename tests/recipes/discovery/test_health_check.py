@@ -251,6 +251,11 @@ async def test_address_without_a_port_is_rejected_only_for_the_tcp_check(package
     package.Service("web").register(address=address, check=None)
 
 
+async def test_invalid_check_is_not_blamed_on_an_address_without_a_port() -> None:
+    with pytest.raises(ValueError, match=r"^check='health': .*or a path that starts with a slash$"):
+        recipes.Service("web").register(address="myhost", check="health")
+
+
 async def test_advice_for_an_address_without_a_port_works(node: EmbeddedNode, kv: recipes.Client) -> None:
     registry = recipes.Registry(kv)
     with pytest.raises(ValueError, match="has no port"):
