@@ -184,7 +184,14 @@ async def test_strict_plan_passes_with_the_certificate_of_a_pipeline_that_has_no
 
 async def test_plan_of_a_renamed_service_reports_that_the_role_of_its_old_name_is_not_enough(secured):
     store = await secured.add_user("store")
-    await secured.grant(store, [RecipeUse("config", SETTINGS), RecipeUse("service", "store")])
+    svc = store.service("store")
+
+    @svc.task(timeout=60)
+    async def ship() -> None: ...
+
+    await secured.grant_service(store, svc, RecipeUse("config", SETTINGS))
+    async with svc:
+        await eventually(svc.workers)
     (finding,) = (await plan(store, "--renamed-from=store", code=7))["findings"]
     assert finding["effect"] == "it lacks permissions for: problems shop"
 
