@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from pathlib import Path
 
 import pytest
@@ -11,9 +12,12 @@ import pytest
 from kvserver import limits
 from kvserver.config import Config
 from kvserver.server import Server
+from kvserver.storage.snapshot import SnapshotWriter
 from kvserver.wire.frames import PREFACE, SETTINGS_MAX_CONCURRENT_STREAMS, parse_settings
 from kvserver.wire.frames import settings as settings_frame
+from recipes import Client
 from tests.support.processes import free_port
+from tests.support.waiting import SECONDS_MAX
 
 
 class Listener(logging.Handler):
@@ -79,3 +83,27 @@ async def test_server_announces_max_concurrent_streams_only_when_configured(
         assert values.get(SETTINGS_MAX_CONCURRENT_STREAMS) == announced
         writer.close()
         await writer.wait_closed()
+
+
+@pytest.mark.asyncio
+async def test_writes_continue_while_a_snapshot_waits_for_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_waiting, may_continue = threading.Event(), threading.Event()
+    commit = SnapshotWriter.commit
+
+    def commit_later(writer: SnapshotWriter) -> object:
+        is_waiting.set()
+        may_continue.wait()
+        return commit(writer)
+
+    config = Config(data_dir=str(tmp_path), listen_client_urls=("http://127.0.0.1:0",), snapshot_count=10)
+    async with Server(config) as server, Client(server.client_url, timeout=SECONDS_MAX) as kv:
+        monkeypatch.setattr(SnapshotWriter, "commit", commit_later)
+        try:
+            while not is_waiting.is_set():
+                await kv.put("key", "before")
+            await kv.put("key", "during")
+        finally:
+            may_continue.set()
+        assert (await kv.get("key")).text == "during"

@@ -10,6 +10,7 @@ from contextlib import suppress
 from itertools import product
 from pathlib import Path
 from struct import pack
+from unittest.mock import Mock
 
 import pytest
 from tornado.iostream import IOStream
@@ -19,7 +20,7 @@ from kvserver.cluster.bootstrap.join_channel import ChannelServer, Json, NoRespo
 from kvserver.cluster.bootstrap.join_tokens import JoinToken, Verifier
 from kvserver.config import address_of
 from kvserver.errors import KvError
-from kvserver.peer import codec
+from kvserver.peer import codec, dial
 from kvserver.peer.connection import PeerConnection
 from kvserver.peer.dial import http_get, upgrade
 from kvserver.peer.identity import SNAPSHOTS_PATH
@@ -238,3 +239,20 @@ def test_join_channel_leaves_no_garbage(tmp_path: Path) -> None:
             await channel.close()
 
     run_on_fastest_loop(main())
+
+
+@pytest.mark.asyncio
+async def test_dial_that_is_cancelled_while_it_connects_closes_its_socket(monkeypatch: pytest.MonkeyPatch) -> None:
+    streams = []
+
+    def never_connect(stream: IOStream, destination: object) -> asyncio.Future[None]:
+        streams.append(stream)
+        return asyncio.Future()
+
+    monkeypatch.setattr(dial.TornadoStream, "connect", never_connect)
+    dialing = asyncio.create_task(dial._connect(address_of(url_of(free_port())), "127.0.0.1", Mock()))
+    await eventually(lambda: streams)
+    dialing.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await dialing
+    assert streams[0].closed()

@@ -21,6 +21,7 @@ from kvserver import limits
 from kvserver.proto.rpc_pb2 import RangeResponse
 from kvserver.web import routing
 from tests.support.certificates import TestAuthority
+from tests.support.waiting import eventually
 from tests.web.support import Answer, Raw, Served, needs_websockets, serving
 from tests.web.test_tls import REFUSAL, secure
 
@@ -206,6 +207,17 @@ async def test_http2_rejects_a_websocket_handshake_and_keeps_the_connection(monk
         assert (answer.status, answer.body.strip()) == (400, b"400 Bad Request: a WebSocket needs HTTP/1.1")
         assert (await client.request("GET", "/version")).status == 200
     load.assert_not_called()
+
+
+async def test_http2_client_has_left_once_its_connection_is_closing() -> None:
+    async with serving() as served, connected(served) as client:
+        await client.round_trip()
+        (connection,) = served.grpc._connections
+        assert not connection.has_client_left()
+        connection._transport.abort()
+        assert connection.has_client_left()
+        await eventually(lambda: connection._transport is None)
+        assert connection.has_client_left()
 
 
 async def test_http2_resets_only_unary_requests_whose_body_stalls() -> None:

@@ -9,6 +9,7 @@ import os
 import socket
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import uvloop
@@ -169,12 +170,16 @@ async def test_listener_drops_a_connection_that_ends_before_its_first_byte() -> 
 
 @pytest.mark.asyncio
 @needs_linux("TCP_INFO")
+@pytest.mark.parametrize("checks", [0, 3], ids=["immediately", "later"])
 async def test_listener_closes_a_connection_that_ends_before_protocol_detection(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, checks: int
 ) -> None:
+    detect = Mock(wraps=detect_protocol)
+    monkeypatch.setattr(listener, "detect_protocol", detect)
     async with serving() as served:
         client = await served.connect()
         await client.send(b"PO")
+        await eventually(lambda: detect.call_count >= checks)
         client.writer.write_eof()
         assert await client.ended() == b""
         assert "disconnected before its protocol could be detected" in caplog.text
@@ -238,19 +243,24 @@ async def test_limit_for_a_stalled_body_spares_a_request_that_awaits_its_respons
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_PAUSE_SECONDS", 0.5)
     async with serving() as served:
-        waiting = await served.connect()
+        # The connections are checked in no fixed order, so there are several of each kind.
+        waiting = [await served.connect() for _ in range(10)]
+        stalled = [await served.connect() for _ in range(3)]
         # A chunked body keeps the request off the fast path, which has no such limit.
         head = b"POST /v3/kv/compaction HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
-        await waiting.send(head + b"2\r\n{}\r\n0\r\n\r\n")
-        await eventually(lambda: served.rpcs.waiting)
-        stalled = await served.connect()
-        await stalled.send(PUT[:-3])
-        assert await stalled.ended() == b""
+        for client in waiting:
+            await client.send(head + b"2\r\n{}\r\n0\r\n\r\n")
+        await eventually(lambda: len(served.rpcs.waiting) == len(waiting))
+        for client in stalled:
+            await client.send(PUT[:-3])
+        for client in stalled:
+            assert await client.ended() == b""
 
-        ((responder, stream_id),) = served.rpcs.waiting
-        responder.respond(stream_id, b"")
-        assert (await waiting.answer()).status == 200
-        for client in (waiting, stalled):
+        for responder, stream_id in served.rpcs.waiting:
+            responder.respond(stream_id, b"")
+        for client in waiting:
+            assert (await client.answer()).status == 200
+        for client in waiting + stalled:
             await client.close()
 
 

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from pydantic import BaseModel
@@ -230,6 +231,13 @@ async def test_list_commands_show_what_the_certificates_user_may_read(secured):
             assert name in printed, command
             assert "payroll" not in printed, command
         assert "permission denied" not in await shop.kvctl("problems", "--namespace", secured.namespace)
+
+
+async def test_command_that_needs_no_user_does_not_parse_the_certificate(secured, monkeypatch):
+    """Parsing it imports a library that would slow down every short command."""
+    monkeypatch.setattr("recipes.client.transport.tls.read_certificate", read_certificate := Mock())
+    await secured.root.kvctl("get", "key")
+    read_certificate.assert_not_called()
 
 
 async def test_password_overrides_the_certificate_in_a_list_command(secured):
