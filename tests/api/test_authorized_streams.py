@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 
 import pytest
 
@@ -172,6 +173,18 @@ def test_only_the_largest_backlog_ends_when_all_streams_exceed_the_limit(followe
     cluster.settle()
     assert len(responses(small)) == 4
     assert len(shell.machine.watchable.streams) == 1
+
+
+def test_ended_stream_frees_its_backlog_before_the_leader_answers(follower):
+    _, shell = follower
+    stream, call = with_backlog(shell, 0)
+    message = create(b"a/1")
+    references = sys.getrefcount(message)
+    call.on_message(message)
+    assert sys.getrefcount(message) > references
+    stream.closed = True
+    call.on_closed()
+    assert sys.getrefcount(message) == references
 
 
 @pytest.mark.parametrize("ended_by", ["client", "member"])

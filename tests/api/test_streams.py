@@ -9,15 +9,15 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from kvserver import errors
-from kvserver.api.health import HealthWatch
+from kvserver.api.health import HealthWatch, list_statuses
 from kvserver.api.lease import KeepAliveCall
 from kvserver.api.streams import TaskCall, checked
 from kvserver.api.watch import methods as watch_methods
 from kvserver.errors import Code
-from kvserver.proto.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from kvserver.proto.health_pb2 import HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest
 from tests.api.fakes import FakeHead, FakeNode, FakeStream, as_node, as_stream
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, run_ready_tasks
 
 KEEPALIVE = LeaseKeepAliveRequest(ID=5).SerializeToString()
 
@@ -122,6 +122,13 @@ def test_health_watch_reports_the_serving_status() -> None:
         assert stream.ending is None
 
 
+def test_health_list_has_the_status_of_the_whole_server() -> None:
+    responses = []
+    list_statuses(HealthListRequest(), responses.append)
+    [listed] = map(HealthListResponse.FromString, responses)
+    assert dict(listed.statuses) == {"": HealthCheckResponse(status=HealthCheckResponse.SERVING)}
+
+
 def begin(stream: FakeStream, method: Callable[[bytes, TaskCall], Awaitable[bytes | None]]) -> TaskCall:
     return TaskCall(as_stream(stream), name="test", method=method)  # type: ignore[arg-type]
 
@@ -146,6 +153,22 @@ async def test_async_grpc_handler_result_is_sent_as_one_response_with_status_ok(
     call.on_half_close()
     await until(lambda: stream.closed)
     assert (stream.sent, stream.ending) == ([b"hello!"], (0, ""))
+
+
+@pytest.mark.asyncio
+async def test_request_is_authorized_again_only_while_its_handler_runs() -> None:
+    async def method(message: bytes, call: TaskCall) -> bytes:
+        return b""
+
+    checked = []
+    call = begin(FakeStream(), method)
+    call.reauthorize(checked.append)
+    call.authorized_request = "request"
+    call.on_message(b"")
+    call.reauthorize(checked.append)
+    await run_ready_tasks()
+    call.reauthorize(checked.append)
+    assert checked == ["request"]
 
 
 @pytest.mark.asyncio

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 from random import Random
 
 import pytest
@@ -138,6 +139,15 @@ def test_cached_check_rejects_an_old_auth_revision_and_a_missing_user():
     shop.store.add_role("new")
     assert verdict(shop.checks.lease_write, who, LEASE) is errors.AuthOldRevisionError
     assert verdict(shop.checks.lease_write, None, LEASE) is errors.UserEmptyError
+
+
+@pytest.mark.parametrize(("last_key", "expected"), [(b"a/2", None), (b"c/2", DENIED)])
+def test_before_format_5_a_permitted_range_from_the_first_key_to_the_last_permits_all_keys(last_key, expected):
+    shop = Shop(0)
+    for key in (b"a/1", b"b/other", last_key):
+        shop.lessor.attach(LEASE, key)
+    check = partial(lease_access.check_lease_before_format_5, shop.store, write=True)
+    assert verdict(check, Identity("shop", shop.store.revision), shop.lessor.find(LEASE)) is expected
 
 
 def change_at_random(rng: Random, store: AuthStore) -> None:

@@ -256,5 +256,7 @@ def test_json_parser_returns_the_first_value_and_ignores_trailing_data() -> None
     assert first_value(b"  ", 100) is None
     with pytest.raises(JsonError, match="unexpected EOF"):
         first_value(b'{"a":', 100)
+    with pytest.raises(JsonError, match="unexpected EOF"):
+        first_value(b'{"a":'.ljust(100), 100)
     with pytest.raises(JsonError, match="invalid character in JSON"):
         first_value(b'{"a":"' + b"x" * 200, 100)

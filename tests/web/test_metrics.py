@@ -173,6 +173,15 @@ async def test_gateway_wait_that_reaches_its_deadline_or_is_abandoned_counts_as_
 
 
 @pytest.mark.asyncio
+async def test_gateway_counts_the_single_response_of_a_call_that_can_wait() -> None:
+    async with serving() as served:
+        client = await served.connect()
+        await client.request("POST", "/v3/lock/lock", b"{}")
+        await client.close()
+        assert total(served.web.metrics, "grpc_server_msg_sent_total") == 1
+
+
+@pytest.mark.asyncio
 async def test_gateway_traffic_is_counted_as_protobuf_messages() -> None:
     large = RangeResponse(kvs=[{"key": b"k"}] * 100_000).SerializeToString()
     async with serving() as served:

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import weakref
 from contextlib import nullcontext, suppress
+from unittest.mock import Mock
 
 import pytest
 
 from kvserver.wire.client import GrpcConnection, GrpcError
 from kvserver.wire.frames import settings
+from kvserver.wire.limits import WireLimits
 from tests.support.certificates import TestAuthority
 
 TIMEOUT = 50
@@ -49,3 +52,16 @@ async def test_server_that_completes_a_late_handshake_gets_a_whole_timeout_for_i
             assert not connection.closed
             connection.abort()
         await serving
+
+
+@pytest.mark.asyncio
+async def test_connection_does_not_keep_the_callback_of_its_dial():
+    def on_secured():
+        """Stands for the closure that refers to the dial's timeout, and through it to its task."""
+
+    loop = asyncio.get_running_loop()
+    connection = GrpcConnection(loop, loop.create_future(), "host", "https", WireLimits(), None, 1, on_secured)
+    callback = weakref.ref(on_secured)
+    del on_secured
+    connection.connection_made(Mock())
+    assert callback() is None

@@ -256,3 +256,11 @@ async def test_failure_of_the_check_does_not_fail_the_write(
     assert await stored(kv) == {"previous": "old-s3cret"}
     assert "secrets were not checked: ValueError" in caplog.text
     assert warnings_in(caplog) == []
+
+
+async def test_secret_in_an_excluded_field_is_not_one_that_a_write_stores() -> None:
+    class Login(BaseModel):
+        password: SecretStr
+        master_key: SecretStr = Field(exclude=True)
+
+    assert secret_check._secrets(Login(password="stored", master_key="never stored")) == {"stored"}

@@ -298,3 +298,22 @@ def test_task_call_that_does_not_match_the_signature_raises_type_error(args, kwa
 
     with pytest.raises(TypeError, match=f"ship: .*{message}"):
         arguments_of(ship).encode(args, kwargs)
+
+
+def test_fault_that_does_not_recur_with_a_single_argument_names_its_argument():
+    written = []
+
+    class Changing(pydantic.BaseModel):
+        count: int
+
+        @pydantic.field_serializer("count")
+        def wrong_at_first(self, count: int) -> int:
+            # One round trip writes twice: by alias, and then by name.
+            written.append(count)
+            return count + 1 if len(written) <= 2 else count
+
+    def ship(note, order): ...
+
+    ship.__annotations__ = {"note": str, "order": Changing}
+    with pytest.raises(ValueError, match="the argument 'order' does not round-trip"):
+        arguments_of(ship).encode(("", Changing(count=1)), {})

@@ -183,6 +183,11 @@ async def test_strict_plan_passes_with_the_certificate_of_a_pipeline_that_has_no
     assert finding["kind"] == "permission_missing"
 
 
+async def test_plan_says_that_it_has_not_checked_the_permissions_of_an_unknown_user(secured):
+    found = await plan(secured.issue("stranger"), code=0)
+    assert "the user is unknown" in unchecked(found)["the service's permissions"]
+
+
 async def test_plan_of_a_renamed_service_reports_that_the_role_of_its_old_name_is_not_enough(secured):
     store = await secured.add_user("store")
     svc = store.service("store")
