@@ -238,6 +238,16 @@ async def test_stalled_http_request_body_closes_the_connection(monkeypatch: pyte
 
 
 @pytest.mark.asyncio
+async def test_sweep_spares_a_connection_that_tornado_has_not_begun_to_serve() -> None:
+    served = connections.HttpConnections(Mock())
+    stream = Mock()
+    served._served.add(connections._TornadoConnection(stream))
+    served._sweep()
+    served._timer.cancel()
+    stream.close.assert_not_called()
+
+
+@pytest.mark.asyncio
 async def test_limit_for_a_stalled_body_spares_a_request_that_awaits_its_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

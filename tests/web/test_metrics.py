@@ -173,6 +173,41 @@ async def test_gateway_wait_that_reaches_its_deadline_or_is_abandoned_counts_as_
 
 
 @pytest.mark.asyncio
+async def test_unary_gateway_call_counts_as_cancelled_once_its_client_disconnects() -> None:
+    async with serving() as served:
+        client = await served.connect()
+        # A chunked body keeps the request off the fast path, which completes a call even after a disconnect.
+        head = b"POST /v3/kv/compaction HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
+        await client.send(head + b"2\r\n{}\r\n0\r\n\r\n")
+        await eventually(lambda: served.rpcs.waiting)
+        await client.close()
+        await eventually(lambda: handled_calls(served))
+        assert handled_calls(served) == {("Compact", "Canceled"): 1}
+
+
+@pytest.mark.asyncio
+async def test_gateway_counts_a_stream_message_that_is_sent_in_parts() -> None:
+    async with serving() as served:
+        client = await served.connect()
+        await client.send(b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n")
+        await client.head()
+        (call,) = served.rpcs.streams
+        call.stream.send_in_parts(b"", b"")
+        assert total(served.web.metrics, "grpc_server_msg_sent_total") == 2
+        await client.close()
+
+
+@pytest.mark.asyncio
+async def test_requests_without_a_client_version_are_counted_as_unknown() -> None:
+    async with serving() as served:
+        client = await served.connect()
+        await client.request("POST", "/v3/kv/put", b"{}")
+        await client.close()
+        counted = 'etcd_server_client_requests_total{client_api_version="unknown",type="unary"} 1'
+        assert counted in lines_of(served.web.metrics)
+
+
+@pytest.mark.asyncio
 async def test_gateway_counts_the_single_response_of_a_call_that_can_wait() -> None:
     async with serving() as served:
         client = await served.connect()

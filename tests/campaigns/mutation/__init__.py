@@ -32,6 +32,7 @@ The target is 90 %. The scores in ``docs/trust.md`` come from these samples:
 - The recipes and the outbox: 120 of 4,700 mutants, with seed 2026, on 0.9.0.dev0.
 - The client, health checks, leases and Raft: 60 of 6,300 mutants, with seed 2029, on 0.10.0.dev0. It used a subset of
   the tests, without the Raft simulation. Two earlier samples scored 82 % and 83 %, before more tests were written.
-
-No sample has been drawn yet from topics, the queue, cron, schedules, the WAL, MVCC or authentication.
+- Queues, cron, schedules, topics, the WAL, MVCC and authorization: 60 of 10,229 mutants, with seed 13, on 0.13.0.
+- The lines that changed after 0.12.0: 100 of 1,515 mutants, with seed 3, on 0.14.0. The survivors of three earlier
+  samples, with 600 mutants in all, had received tests before. Those samples overlap this one.
 """
