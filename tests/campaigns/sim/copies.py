@@ -138,8 +138,11 @@ class Copies:
             self._note_progress(witness)
             term, index = (known.get((witness, member_id), 0) for known in (self._votes, self._entries))
             has_lost = raft.last_index() < index or (term and (raft.term, raft.vote != 0) < (term, True))
+            # A witness forgets what a removed member has acknowledged, because that member's votes no longer count.
+            members = witness.engine.machine.conf_state
+            is_exposed = has_lost and member_id in (*members.voters, *members.learners, *members.voters_outgoing)
             self._handshake(witness, process.host)()
-            self._cluster.invariants.ensure(not (has_lost and process.alive), "a rolled-back member runs on")
+            self._cluster.invariants.ensure(not (is_exposed and process.alive), "a rolled-back member runs on")
 
     def _handshake(self, witness: Process, host: Host) -> Callable[[], None]:
         """Return the arrival of a request that is made now."""
