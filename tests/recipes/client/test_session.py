@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from typing import Any
 
@@ -18,6 +19,8 @@ from recipes import (
     sync,
 )
 from recipes.client import lease_clock
+from recipes.client.event_loops import rights
+from recipes.client.session_internals import keep_key
 from recipes.testing import FaultProxy, drop_connection, expire_session, pause_session, resume_session
 from tests.recipes.cancellation import CancelAt, Moment, at_every_await
 from tests.recipes.conftest import Connect, free_port, not_through_proxy
@@ -249,3 +252,22 @@ async def test_session_awaits_an_async_listener_on_a_state_change(kv: Client) ->
     async with Session(kv, ttl=60) as session:
         session.add_listener(told.put)
     assert await asyncio.wait_for(told.get(), SECONDS) is SessionState.LOST
+
+
+async def test_check_of_a_lease_that_coincides_with_the_close_spares_a_key_in_use(kv: Client, monkeypatch) -> None:
+    class AbandonedThread:
+        def key_in_use(self) -> bytes:
+            return kv.namespace + b"held"
+
+    monkeypatch.setattr(rights, "rights", set())
+    holder = AbandonedThread()
+    rights.add_right(holder)
+    async with Session(kv, ttl=600) as session:
+        await kv.put("held", "", lease=session.lease_id)
+        keep_key(session, holder.key_in_use())
+        # The hub's thread is held up, so that it checks the lease after the close has begun.
+        hub, may_continue = session._hub(), threading.Event()
+        hub.loop.call_soon_threadsafe(may_continue.wait, SECONDS)
+        hub.poke(session._keeper)
+        session.add_listener(lambda _: may_continue.set())
+    assert await kv.get("held") is not None
