@@ -82,6 +82,7 @@ def test_with_block_raises_after_a_loss_and_releases_after_an_error(make, store,
 
 
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_tasks_that_share_a_lock_object_release_their_own_permits(make, kv: Client):
     lock = make().lock("exports", limit=2)
     async with Holders() as holders:
