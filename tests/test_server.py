@@ -89,6 +89,8 @@ async def test_server_announces_max_concurrent_streams_only_when_configured(
 async def test_writes_continue_while_a_snapshot_waits_for_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # On a fast disk, small writes would otherwise run on the event loop, and never need the log's thread.
+    monkeypatch.setattr("kvserver.limits.INLINE_WRITE_SECONDS_MAX", 0)
     is_waiting, may_continue = threading.Event(), threading.Event()
     commit = SnapshotWriter.commit
 
