@@ -67,8 +67,10 @@ async def test_renamed_task_is_reported_apart_from_one_whose_pool_is_down(make, 
     async with old:
         await renamed.schedule("nightly", "0 3 1 1 *")
 
+        # A job is active once a worker has joined, but only its stored schedule outlasts the workers.
         async def are_declared() -> bool:
-            return [job["state"] for job in json.loads(await kvctl("cron", "-w", "json"))] == ["active"] * 3
+            jobs = json.loads(await kvctl("cron", "-w", "json"))
+            return [(job["state"], job["schedule"]) for job in jobs] == [("active", "0 3 1 1 *")] * 3
 
         await eventually(are_declared)
     await renamed.enqueue()
