@@ -4,6 +4,7 @@ import asyncio
 import threading
 import time
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -255,12 +256,8 @@ async def test_session_awaits_an_async_listener_on_a_state_change(kv: Client) ->
 
 
 async def test_check_of_a_lease_that_coincides_with_the_close_spares_a_key_in_use(kv: Client, monkeypatch) -> None:
-    class AbandonedThread:
-        def key_in_use(self) -> bytes:
-            return kv.namespace + b"held"
-
     monkeypatch.setattr(rights, "rights", set())
-    holder = AbandonedThread()
+    holder = Mock(key_in_use=lambda: kv.namespace + b"held")
     rights.add_right(holder)
     async with Session(kv, ttl=600) as session:
         await kv.put("held", "", lease=session.lease_id)
