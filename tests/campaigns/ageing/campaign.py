@@ -25,7 +25,7 @@ from recipes.config.reader import HISTORY_VERSIONS
 from recipes.errors import LeaseNotFoundError
 from recipes.pubsub.time_buckets import BOOKKEEPING_SECONDS_MIN
 from tests.campaigns.ageing.growth import keeps_growing
-from tests.campaigns.ageing.services import WORKERS_PER_GENERATION, check_health, web_instance
+from tests.campaigns.ageing.services import WORKERS_PER_GENERATION, Handled, check_health, web_instance
 from tests.campaigns.ageing.workload import (
     PATIENCE_SECONDS,
     RESIDENT,
@@ -76,14 +76,16 @@ async def web_server() -> AsyncIterator[str]:
             await asyncio.gather(*connections)
 
 
-async def instance(started: asyncio.Queue[str], stop: asyncio.Event, *, has_handlers: bool) -> None:
+async def instance(started: asyncio.Queue[str], stop: asyncio.Event, handled: Handled, *, has_handlers: bool) -> None:
     """Run a registered instance that reads the settings. Put its address into ``started``, and wait for ``stop``."""
     async with web_server() as address:
-        svc, resize = web_instance(address, has_handlers=has_handlers)
+        svc, resize = web_instance(address, handled, has_handlers=has_handlers)
         async with svc.client, svc:  # closing the client stands for the exit of the process
             if has_handlers:
                 await resize.enqueue(address)
                 await svc.publish("orders", address)
+                # The next generation's orders trim this one, so stopping before it is handled would lose it.
+                await handled.wait_for(address)
             started.put_nowait(address)
             await stop.wait()
             check_health(svc)
@@ -187,10 +189,11 @@ class Campaign:
         """Start a generation of instances, change the settings once for each, have them called, and stop them."""
         started: asyncio.Queue[str] = asyncio.Queue()
         stop = asyncio.Event()
+        handled = Handled()
         async with asyncio.TaskGroup() as generation:
             for number in range(self._generation_size):
                 has_handlers = number < WORKERS_PER_GENERATION
-                generation.create_task(instance(started, stop, has_handlers=has_handlers))
+                generation.create_task(instance(started, stop, handled, has_handlers=has_handlers))
             for _ in range(self._generation_size):
                 self._level += 1
                 await settings.update(level=self._level)

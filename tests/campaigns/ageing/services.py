@@ -2,16 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import defaultdict
 from typing import Any
 
 from recipes import Service
-from tests.campaigns.ageing.workload import ROOM_SECONDS, ROOMS, SETTINGS_KEY, TTL, Settings
+from tests.campaigns.ageing.workload import PATIENCE_SECONDS, ROOM_SECONDS, ROOMS, SETTINGS_KEY, TTL, Settings
 
 WORKERS_PER_GENERATION = 2
 """So many instances of each generation also run a task and a subscription."""
 
 
-def web_instance(address: str, *, has_handlers: bool) -> tuple[Service, Any]:
+class Handled:
+    """The tasks and orders that the instances of one generation have handled, by the address of their sender."""
+
+    def __init__(self) -> None:
+        self.tasks: dict[str, asyncio.Event] = defaultdict(asyncio.Event)
+        self.orders: dict[str, asyncio.Event] = defaultdict(asyncio.Event)
+
+    async def wait_for(self, address: str) -> None:
+        """Wait until both the task and the order of an instance have been handled."""
+        async with asyncio.timeout(PATIENCE_SECONDS):
+            await self.tasks[address].wait()
+            await self.orders[address].wait()
+
+
+def web_instance(address: str, handled: Handled, *, has_handlers: bool) -> tuple[Service, Any]:
     """Return a short-lived instance that registers and reads the settings, and its task."""
     svc = Service("web", ttl=TTL, workers=has_handlers)
     svc.config(SETTINGS_KEY, Settings, default=Settings())
@@ -20,11 +36,11 @@ def web_instance(address: str, *, has_handlers: bool) -> tuple[Service, Any]:
 
     @svc.task(name="resize")
     async def resize(image: str) -> None:
-        """Only its worker's keys matter."""
+        handled.tasks[image].set()
 
     @svc.subscribe("orders")
     async def charge(order: str) -> None:
-        """Only its group member's keys matter."""
+        handled.orders[order].set()
 
     return svc, resize
 
