@@ -192,6 +192,17 @@ def test_scripts_that_once_failed_break_no_rule(scenario: str, scripts: dict[str
         assert event in trace, name
 
 
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.processes
+def test_script_gives_the_same_trace_in_every_process() -> None:
+    """Eight shards wait for the crash isolation here, and their memory addresses must not decide which is first."""
+    script = PUBSUB_REGRESSIONS["bad messages are among the suspects of a lost session"]
+    [first] = run_scripts("pubsub", [script])
+    [second] = run_scripts("pubsub", [script])
+    assert first.splitlines() == second.splitlines()
+
+
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:
     def fails(script: TaskScript) -> bool:
         has_poison = any(isinstance(step, Send) and step.outcome == "poison" for step in script.steps)
