@@ -132,8 +132,8 @@ class ReadWriteSide(Acquirable[HeldLock]):
     def _contenders(self, session: Session) -> Sequence[Contender]:
         return [Contender(self._client, self._name, session, self._owner, self._wait_rule)]
 
-    def _hold(self, places: Sequence[Contender], session: Session) -> HeldLock:
-        return HeldLock(places[0], session, what=self._what)
+    def _hold(self, contenders: Sequence[Contender], session: Session) -> HeldLock:
+        return HeldLock(contenders[0], session, what=self._what)
 
     def _check_caller(self, who: object) -> None:
         mine = next((side for side in self._siblings if side is not self and side.is_held_by(who)), None)

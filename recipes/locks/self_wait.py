@@ -70,8 +70,8 @@ class _Holder:
     def held(self) -> Iterator[tuple[Contender, _Hold]]:
         """Yield what is still held. Safe on any thread."""
         for reference, hold in self.holds.copy().items():
-            if (place := reference()) is not None and place.is_held:
-                yield place, hold
+            if (contender := reference()) is not None and contender.is_held:
+                yield contender, hold
 
 
 _holders: WeakKeyDictionary[object, _Holder] = WeakKeyDictionary()
@@ -92,15 +92,15 @@ def first_word(name: str) -> str:
     return re.split(r"[\W\d_]", name)[0]
 
 
-def record_hold(owner: object, context: object, what: str, places: Sequence[Contender]) -> None:
+def record_hold(owner: object, context: object, what: str, contenders: Sequence[Contender]) -> None:
     """Record that ``owner`` has acquired a lock. Hot path: the lock benchmarks cover it."""
     try:
         holder = _holders[owner]
     except KeyError:
         holder = _holders[owner] = _Holder(owner)
     holder.acquisitions += 1
-    for place in places:
-        holder.holds[ref(place, holder.holds.pop)] = _Hold(holder.acquisitions, what, context)
+    for contender in contenders:
+        holder.holds[ref(contender, holder.holds.pop)] = _Hold(holder.acquisitions, what, context)
     _enclose(holder)
 
 
@@ -126,7 +126,7 @@ def warn_if_waiting_for_itself(what: str, caller: object, waiter: Contender, *, 
         is_overdue: Whether the wait is too long even for a follow-up task.
     """
     own = dict(_own_holds(caller, waiter))
-    if blockers := waiter.blockers_among([place for place in own if place.is_in_block]):
+    if blockers := waiter.blockers_among([contender for contender in own if contender.is_in_block]):
         if is_overdue:  # It has been reported already.
             return
         logger.warning(
@@ -136,7 +136,7 @@ def warn_if_waiting_for_itself(what: str, caller: object, waiter: Contender, *, 
             own[blockers[0]],
         )
         return
-    own = {place: held for place, held in own.items() if place.is_in_block or not place.is_permit}
+    own = {contender: held for contender, held in own.items() if contender.is_in_block or not contender.is_permit}
     if blockers := waiter.blockers_among(own):
         if _is_first_warning(waiter):
             logger.warning(
@@ -146,7 +146,9 @@ def warn_if_waiting_for_itself(what: str, caller: object, waiter: Contender, *, 
                 own[blockers[0]],
             )
         return
-    enclosing = own | {place: held for place, held in _enclosing_holds() if place.is_in_block or not place.is_permit}
+    enclosing = own | {
+        contender: held for contender, held in _enclosing_holds() if contender.is_in_block or not contender.is_permit
+    }
     if not (blockers := waiter.blockers_among(enclosing)):
         return
     if not is_overdue and isinstance(caller, asyncio.Task) and not _is_awaited(caller):
@@ -183,14 +185,14 @@ def _own_holds(caller: object, waiter: Contender) -> Iterator[tuple[Contender, s
     for owner in owners:
         if owner is None or owner not in _holders:
             continue
-        for place, hold in _holders[owner].held():
+        for contender, hold in _holders[owner].held():
             # One thread owns the blocking locks of all tasks of its loop, and of all calls that a pool has given it.
-            is_other_task = isinstance(owner, threading.Thread) and task_of(place) not in (None, task_of(waiter))
+            is_other_task = isinstance(owner, threading.Thread) and task_of(contender) not in (None, task_of(waiter))
             if not is_other_task and hold.context is context_mark(owner):
-                yield place, hold.what
+                yield contender, hold.what
 
 
 def _enclosing_holds() -> Iterator[tuple[Contender, str]]:
     for holder, acquisitions in _enclosing.get():
         if is_running(holder.owner()):
-            yield from ((place, hold.what) for place, hold in holder.held() if hold.number <= acquisitions)
+            yield from ((contender, hold.what) for contender, hold in holder.held() if hold.number <= acquisitions)

@@ -211,8 +211,8 @@ class _Entrance(Acquirable[Participation]):
     def _contenders(self, session: Session) -> Sequence[Contender]:
         return [_Member(self._client, self._members_name, session, self._owner, self.turn, self._size, self._groups)]
 
-    def _hold(self, places: Sequence[Contender], session: Session) -> Participation:
-        return Participation(places[0], session, what=self._what)
+    def _hold(self, contenders: Sequence[Contender], session: Session) -> Participation:
+        return Participation(contenders[0], session, what=self._what)
 
 
 class _Member(Contender):
