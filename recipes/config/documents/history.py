@@ -69,6 +69,18 @@ class ConfigVersion:
         return self.action not in (Action.STAGE, Action.ABORT)
 
 
+class Write(NamedTuple):
+    """The outcome of a write to a configuration.
+
+    Attributes:
+        version: The new version, or the active one if nothing was stored.
+        stays_empty: Whether it replaced a tree without keys by another, so that it changed only the history.
+    """
+
+    version: int
+    stays_empty: bool = False
+
+
 class HistoryEnd(NamedTuple):
     """The end of a history, as it was read.
 

@@ -11,6 +11,7 @@ from recipes._base.loggers import get_logger
 from recipes._core.mirror.file_cache import Snapshot, State
 from recipes.client.client import Client
 from recipes.client.txn import ModRevision
+from recipes.config.documents.history import Write
 from recipes.config.documents.rollout import decode_staged
 from recipes.config.keys import STAGED
 from recipes.config.model.binding import raw_of
@@ -239,18 +240,20 @@ class Layer:
         self._report_rejections(choice.candidate)
         return [one.error for one in self.rejections if _identity(one.candidate) not in known]
 
-    def has_loaded(self, revision: int, *, changes_canary: bool) -> bool:
+    def has_loaded(self, write: Write, *, changes_canary: bool) -> bool:
         """Return whether a reload has applied or rejected a write.
 
         Args:
-            revision: The revision of the write.
+            write: The write.
             changes_canary: Whether the write has also changed the canary rollout, if there is one.
         """
-        _, canary_version = self._seen
+        active_version, canary_version = self._seen
         uses_canary = self.in_use is not None and self.in_use.is_staged
         # The document and the canary rollout have separate watches, so either change may arrive first.
-        is_canary_outdated = changes_canary and uses_canary and canary_version < revision
-        return self._loaded_revision >= revision and not is_canary_outdated
+        is_canary_outdated = changes_canary and uses_canary and canary_version < write.version
+        # A write that changes no key causes no event, so the mirror does not reach its revision.
+        is_document_loaded = self._loaded_revision >= write.version or (write.stays_empty and active_version == 0)
+        return is_document_loaded and not is_canary_outdated
 
     def cache_records(self, stored: Stored, used: Candidate) -> State:
         """Return the records with which a later process can start where this one is."""

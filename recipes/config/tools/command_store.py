@@ -97,7 +97,8 @@ class CommandStore(ConfigStore):
         editor = self._editor(related, check)
         edit = partial(editor.unset, names)
         update = FieldUpdate(partial(editor.paths, dict.fromkeys(names)), edit, edit, check, related)
-        return await self._update(basis, update, why or f"unset {', '.join(names)}", who, None)
+        write = await self._update(basis, update, why or f"unset {', '.join(names)}", who, None)
+        return write.version
 
     def placeholders(self, values: Mapping[Path, Json]) -> list[str]:
         """Return the names of the secrets that new values would replace with a placeholder. It needs a snapshot."""
