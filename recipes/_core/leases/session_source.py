@@ -109,7 +109,8 @@ class SharedSession(ExclusiveSessionSource):
 
     def __init__(self, client: Client, ttl: int | timedelta) -> None:
         super().__init__(client, ttl)
-        self._shares: set[SessionShare] = set()  # a closed one stays until its keys are deleted
+        # A closed share stays until its keys are deleted.
+        self._shares: dict[SessionShare, None] = {}
         self._released = Condition()
         self._check: asyncio.Task[None] | None = None
         self._replaced_at = -math.inf
@@ -133,7 +134,7 @@ class SharedSession(ExclusiveSessionSource):
                 break
             await self._released.wait()
         share = SessionShare(lease, prefixes, self._release)
-        self._shares.add(share)
+        self._shares[share] = None
         return share
 
     async def _wait_to_join(self) -> None:
@@ -199,7 +200,7 @@ class SharedSession(ExclusiveSessionSource):
             if not self.client._core.channel.closed:  # otherwise the keys expire with the lease
                 raise
         finally:
-            self._shares.discard(share)
+            self._shares.pop(share, None)
             self._released.notify_all()
 
     async def _delete_keys(self, share: SessionShare, lease: Session) -> bool:

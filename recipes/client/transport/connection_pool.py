@@ -173,7 +173,7 @@ class Pool:
         self._config = config
         self._prepare = prepare
         self._servers = [Server(endpoint) for endpoint in config.endpoints[start:] + config.endpoints[:start]]
-        self._spares: set[GrpcConnection] = set()
+        self._spares: dict[GrpcConnection, None] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._ping_seconds_min = 0.0
         self._awaits_restart = False
@@ -375,7 +375,7 @@ class Pool:
 
     def _spare(self, connection: GrpcConnection) -> None:
         """Keep an unused connection open until its calls in flight have finished."""
-        self._spares.add(connection)
+        self._spares[connection] = None
         asyncio.get_running_loop().call_later(SPARE_SECONDS, self._retire, connection, context=Context())
 
     def _retire_idle_spares(self) -> None:
@@ -388,12 +388,12 @@ class Pool:
         if connection not in self._spares:
             return
         if self.in_use is not None and self.in_use.connection is connection:
-            self._spares.discard(connection)
+            del self._spares[connection]
             return
         if connection.stream_count:
             self._spare(connection)
             return
-        self._spares.discard(connection)
+        del self._spares[connection]
         for server in self._servers:
             if server.connection is connection:
                 server.connection = None
@@ -405,13 +405,15 @@ class Pool:
         """Return whether no connection has a call or a stream in flight."""
         return not any(connection.stream_count for connection in self._all())
 
-    def _all(self) -> set[GrpcConnection]:
-        return self._spares | {server.connection for server in self._servers if server.connection is not None}
+    def _all(self) -> list[GrpcConnection]:
+        """Return each connection once, in a fixed order. A spare may also be a server's current connection."""
+        current = [server.connection for server in self._servers if server.connection is not None]
+        return list(self._spares | dict.fromkeys(current))
 
-    def take_all(self) -> set[GrpcConnection]:
+    def take_all(self) -> list[GrpcConnection]:
         """Remove and return all connections."""
         connections = self._all()
-        self._spares = set()
+        self._spares = {}
         for server in self._servers:
             server.connection = None
         self.in_use = None
