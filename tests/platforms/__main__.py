@@ -36,6 +36,7 @@ _NEEDS_NEW_PROTOBUF = ["tests/test_proto_generate.py", "tests/differential/test_
 _INTERPRETER = [
     *_PARALLEL,
     *("-k", "not etcd"),
+    "tests/recipes/base/test_busy_handlers.py",
     "tests/recipes/client/test_loop_shutdown.py",
     "tests/recipes/integrations/test_tornado_serve.py",
     "tests/recipes/service/test_shutdown.py",
@@ -45,12 +46,13 @@ _INTERPRETER = [
     "tests/recipes/sync/test_gevent.py",
     "tests/recipes/sync/test_interrupt_handlers.py",
     "tests/recipes/sync/test_interrupts.py",
+    "tests/recipes/sync/test_log_handlers.py",
     "tests/recipes/sync/test_loop_bypass.py",
     "tests/recipes/sync/test_processes.py",
     "tests/recipes/sync/test_signal_errors.py",
     "tests/embedded/test_lifecycle.py::test_client_restarts_a_killed_embedded_server_under_gevent",
 ]
-"""Interrupts, shutdown, child processes and gevent, which depend on details that change with each Python version."""
+"""Interrupts, shutdown, child processes, logging and gevent, whose details change with each Python version."""
 
 _LIBRARY = [
     "tests/recipes",

@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from recipes._base.busy_handlers import is_in_log_handler
 from recipes.client.event_loops.concurrency import new_latch
 from recipes.client.lease_clock import now
 
@@ -20,6 +21,11 @@ T = TypeVar("T")
 
 LOOP_POLL_SECONDS = 1.0
 """How often a blocked thread checks that the loop is still running."""
+
+IN_LOG_HANDLER = (
+    "this call would deadlock: a logging handler cannot call the recipes for a record from their event loop; "
+    "put the handler behind a QueueHandler, or make it skip the library's records"
+)
 
 
 class RemoteCall(Generic[T]):
@@ -128,7 +134,11 @@ def run_blocking(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop, 
     Raises:
         TimeoutError: The timeout expired.
         concurrent.futures.CancelledError: The loop cancelled it.
+        RuntimeError: The caller is a logging handler on one of the library's loops.
     """
+    if is_in_log_handler():
+        work.close()
+        raise RuntimeError(IN_LOG_HANDLER)
     remote: BlockingRemoteCall[T] = BlockingRemoteCall(loop)
     loop.call_soon_threadsafe(remote.start, work)
     if not remote.wait(math.inf if timeout is None else timeout):

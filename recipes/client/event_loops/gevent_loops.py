@@ -20,6 +20,7 @@ from queue import Empty, SimpleQueue
 
 import gevent
 from gevent.hub import Hub, Waiter
+from gevent.lock import Semaphore
 from gevent.monkey import get_original
 from gevent.selectors import GeventSelector
 
@@ -210,6 +211,27 @@ class _GeventLoop(Resilient, asyncio.SelectorEventLoop):
         assert self._csock is not None
         self._csock = _socket.socket(fileno=self._csock.detach())
         self._csock.setblocking(False)
+
+    def _release_handler(self, lock: threading.RLock) -> None:
+        """Release a logging handler's lock, and wake the application's greenlets that wait for it.
+
+        gevent notifies them in this thread's hub, which cannot switch to them. They would wait until the next release.
+        """
+        lock.release()
+        # The hub runs its callbacks in order, so this one follows that notification.
+        gevent.get_hub().loop.run_callback(_wake_waiters, lock)
+
+
+def _wake_waiters(lock: threading.RLock) -> None:
+    """If a lock of gevent's has waiters, acquire and release it on the main thread."""
+
+    def release_again() -> None:
+        if lock.acquire(blocking=False):
+            lock.release()
+
+    semaphore = getattr(lock, "_block", None)
+    if isinstance(semaphore, Semaphore) and semaphore.linkcount():
+        spawn(release_again)
 
 
 def start_on_os_thread(

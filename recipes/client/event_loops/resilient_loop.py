@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import socket
 import sys
+import threading
 import time
+from functools import cached_property
 
+from recipes._base.busy_handlers import BusyHandlers
 from recipes._base.loggers import get_logger
 
 logger = get_logger("recipes.client.resilient_loop")
@@ -29,6 +32,14 @@ class Resilient(asyncio.BaseEventLoop):
     # Bound at import: a test that mocks these for its own code would stall or break every timer, lease renewals too.
     _monotonic = staticmethod(time.monotonic)
     _sleep = staticmethod(time.sleep)
+
+    @cached_property
+    def busy_handlers(self) -> BusyHandlers:
+        """The log records that wait for a handler. Loggers recognize the library's loops by this attribute."""
+        return BusyHandlers(logger, self._release_handler)
+
+    def _release_handler(self, lock: threading.RLock) -> None:
+        lock.release()
 
     def time(self) -> float:
         return self._monotonic()
