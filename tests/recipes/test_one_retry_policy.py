@@ -17,6 +17,7 @@ POLICY = {"errors.py", "client/retry.py"}
 TRANSPORT = {
     "client/transport/channel.py",
     "client/transport/keepalive.py",
+    "client/transport/redial.py",
     "client/transport/watch.py",
     "integrations/tornado/_supervisor.py",
     "discovery/routing/grpc_call.py",
