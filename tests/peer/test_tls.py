@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from kvserver.security.handshake_throttle import throttle_for
 from kvserver.security.settings import Generated, TlsSettings
 from tests.peer import members
 from tests.peer.members import Member, append, connected, is_up, url_of
@@ -107,3 +111,17 @@ async def test_peer_connection_switches_from_http_to_https_on_the_same_port(
         await eventually(lambda: f"member 2 is connected at {url_of(port)}" in caplog.text)
         one.network.send([append(one, again, 2, b"encrypted")])
         await eventually(lambda: again.messages)
+
+
+async def test_members_connect_before_the_queued_handshakes_of_clients_are_done(
+    settings: TlsSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    throttle = throttle_for(asyncio.get_running_loop())
+    handshake = partial(time.sleep, 0.001)
+    clients = [asyncio.create_task(throttle.take(handshake, in_progress=False)) for _ in range(3000)]
+    async with AsyncExitStack() as stack:
+        await connected(*await start(stack, monkeypatch, (settings, settings)))
+        assert not clients[-1].done()
+    for client in clients:
+        client.cancel()
+    await asyncio.wait(clients)

@@ -36,8 +36,8 @@ class Work:
         self._now += self._other_seconds
         self._counting = self._loop.call_soon(self._count)
 
-    def _step(self, name: str) -> str:
-        self._now += self._seconds
+    def _step(self, name: str, cost: int = 1) -> str:
+        self._now += cost * self._seconds
         self.steps.append((name, self._pass))
         return name
 
@@ -46,6 +46,20 @@ class Work:
         for what, in_progress in (("begins", False), ("ends", True)):
             taken = f"{name} {what}"
             assert await self.throttle.take(partial(self._step, taken), in_progress=in_progress) == taken
+
+    async def queue(self, *, clients: int, peers: int, peer_cost: int = 1, in_progress: bool = False) -> str:
+        """Queue one step for each client, and then for each peer. Return their order, as in ``cpcp``."""
+        steps = [self.throttle.take(partial(self._step, "c"), in_progress=in_progress) for _ in range(clients)]
+        peer_step = partial(self._step, "p", peer_cost)
+        steps += [self.throttle.take(peer_step, in_progress=False, is_peer=True) for _ in range(peers)]
+        self.steps.clear()
+        await asyncio.gather(*steps)
+        return "".join(name for name, _ in self.steps)
+
+    async def repeat_peer(self, cost: int) -> None:
+        """Keep taking steps on the peer port, one at a time."""
+        while True:
+            await self.throttle.take(partial(self._step, "p", cost), in_progress=False, is_peer=True)
 
     async def all(self, names: str) -> list[str]:
         """Have these clients connect at once; return their steps in order."""
@@ -137,3 +151,46 @@ async def test_queue_that_is_never_empty_but_moves_quickly_is_no_backlog() -> No
 
     await asyncio.gather(*(connect_repeatedly() for _ in range(5)))
     assert seen == [False] * 250
+
+
+@pytest.mark.parametrize("in_progress", [False, True])
+async def test_peer_does_not_wait_for_the_queued_handshakes_of_clients(in_progress: bool) -> None:
+    order = await Work(1).queue(clients=100, peers=2, in_progress=in_progress)
+    assert order.startswith("cpcpccc")
+
+
+@pytest.mark.parametrize("peer_cost", [1, 10])
+async def test_flood_of_the_peer_port_gets_half_of_the_time_whatever_its_handshakes_cost(peer_cost: int) -> None:
+    order = await Work(1).queue(clients=101, peers=200, peer_cost=peer_cost)
+    assert order.rstrip("p").count("p") * peer_cost == 100
+
+
+async def test_peer_that_never_has_a_queue_gets_half_of_the_time_too() -> None:
+    work = Work(1)
+    stranger = asyncio.create_task(work.repeat_peer(cost=10))
+    order = await work.queue(clients=100, peers=0)
+    stranger.cancel()
+    assert order.strip("p").count("p") in (9, 10)
+
+
+@pytest.mark.parametrize(("clients", "peers"), [(50, 0), (0, 50)])
+async def test_idle_queue_saves_no_time_for_later(clients: int, peers: int) -> None:
+    work = Work(1)
+    await work.queue(clients=clients, peers=peers)
+    order = await work.queue(clients=10, peers=10)
+    assert "pp" not in order[:16]
+    assert "cc" not in order[1:16]
+
+
+async def test_waiting_handshakes_on_the_peer_port_are_no_backlog() -> None:
+    now = 0.0
+    throttle = HandshakeThrottle(asyncio.get_running_loop(), lambda: now)
+    seen = []
+
+    def slow_step() -> None:
+        nonlocal now
+        now += 1
+        seen.append(throttle.has_backlog())
+
+    await asyncio.gather(*(throttle.take(slow_step, in_progress=False, is_peer=True) for _ in range(5)))
+    assert seen == [False] * 5
