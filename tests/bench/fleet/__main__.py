@@ -13,15 +13,18 @@ from contextlib import closing, contextmanager, redirect_stdout
 from functools import partial
 from itertools import product
 from pathlib import Path
+from typing import NoReturn
 
 from recipes.errors import DeadlineExceededError, UnavailableError
 from tests.bench.fleet import servers
 from tests.bench.fleet.dead_holder import seconds_until_free
 from tests.bench.fleet.handler_scenario import HandlerScenario
 from tests.bench.fleet.handshakes import key_exchange
+from tests.bench.fleet.lost_majority import NoLeaderError, degraded_restart, network_outage
 from tests.bench.fleet.registered_scenario import RegisteredScenario
 from tests.bench.fleet.report import COMPARED_RELEASE, CURRENT, FAILURE_LABELS, Results, missed_targets, table
 from tests.bench.fleet.scenario import TTL_SECONDS
+from tests.cluster.namespaces import UNSHARE, become_router
 from tests.cluster.secured import SecuredCluster
 from tests.released.checkout import LATEST, LATEST_VERSION, V0_5, V0_7, checkout, server
 from tests.support.clusters import OURS, ClusterProcesses
@@ -37,7 +40,12 @@ SERVICE_INSTANCES = 100
 
 FAILURES_BY_MEMBERS: dict[int, dict[str, servers.Failure]] = {
     1: {"restart": servers.restart, "throttled": servers.throttled_restart},
-    3: {"leader": servers.killed_leader, "rolling": servers.rolling_restart},
+    3: {
+        "leader": servers.killed_leader,
+        "rolling": servers.rolling_restart,
+        "degraded": degraded_restart,
+        "outage": network_outage,
+    },
 }
 
 ROWS = ["start", *FAILURE_LABELS, "lock", "costs"]
@@ -97,9 +105,9 @@ def measure(results: Results, rows: list[str], arguments: argparse.Namespace) ->
                 print(f"{release}, {size} instances: {row}", file=sys.stderr)
                 try:
                     recoveries = scenario.recoveries(failures[row], arguments.runs)
-                except (TimeoutError, DeadlineExceededError, UnavailableError) as error:
+                except (NoLeaderError, TimeoutError, DeadlineExceededError, UnavailableError) as error:
                     print(f"  no recovery, so this fleet's other rows are skipped: {error}", file=sys.stderr)
-                    results.collapses.append(row)
+                    (results.leaderless if isinstance(error, NoLeaderError) else results.collapses).append(row)
                     has_costs = False
                     break
                 results.recoveries.setdefault(row, []).extend(recoveries)
@@ -107,6 +115,13 @@ def measure(results: Results, rows: list[str], arguments: argparse.Namespace) ->
                 print(f"{release}, {size} instances: costs", file=sys.stderr)
                 results.costs = scenario.costs(arguments.idle_seconds)
                 print(f"  {results.costs}", file=sys.stderr)
+
+
+def restart_in_network_namespace() -> NoReturn:
+    """Run this command again where it can drop packets without affecting the machine."""
+    # In a user namespace, root would lose the real-time priority that throttling a server needs.
+    unshare = ("unshare", "--net") if os.geteuid() == 0 else UNSHARE
+    os.execvp("unshare", [*unshare, sys.executable, "-m", "tests.bench.fleet", *sys.argv[1:], "--in-namespace"])
 
 
 def main() -> int:
@@ -126,9 +141,14 @@ def main() -> int:
         "--earlier-rows", nargs="+", choices=ROWS, default=COMPARED_ROWS, help="which of them for an earlier release"
     )
     parser.add_argument("--idle-seconds", type=float, default=30, help="how long the idle fleet is measured")
+    parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if COMPARED_RELEASE in arguments.releases and "registered" in arguments.kinds:
         parser.error(f"release {COMPARED_RELEASE} is only measured with --kinds handlers")
+    if arguments.in_namespace:
+        become_router()
+    elif "outage" in arguments.rows:
+        restart_in_network_namespace()
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each restart compiles the server, unlike an installed one
     columns = []
     for kind, size in product(arguments.kinds, arguments.sizes):

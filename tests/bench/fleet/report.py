@@ -8,6 +8,7 @@ from statistics import median
 
 from tests.bench.fleet.dead_holder import TTL_SECONDS
 from tests.bench.fleet.handler_scenario import Costs
+from tests.bench.fleet.lost_majority import ELECTION_WAIT_SECONDS_MAX, OUTAGE_SECONDS
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX
 from tests.bench.fleet.scenario import Recovery, Start
 
@@ -18,7 +19,14 @@ FAILURE_LABELS = {
     "throttled": "the same, on a third of a core",
     "leader": "`kill -9` of the leader of three",
     "rolling": "rolling restart of three",
+    "degraded": "a restart while another of three is gone",
+    "outage": f"a network outage of {OUTAGE_SECONDS:.0f} s",
 }
+
+LOST_MAJORITY_ROWS = ("degraded", "outage")
+"""The failures whose times count from the return of a majority. Their first figure is the time until a leader."""
+
+LEADER_LABEL = "there is a leader"
 
 RECOVERY_LABELS = {
     "ready": ("the restarted members are ready", "{:.1f} s"),
@@ -60,6 +68,8 @@ CORE_PERCENT_MAX = {200: 10, 1000: 40}
 
 LOCK_SECONDS_MAX = TTL_SECONDS + 1
 
+ELECTION_SECONDS_MAX = 10
+
 COMPARED_SIZE = 1000
 COMPARED_RELEASE = "0.5.0"
 RESTART_RATIO_MAX = 0.5
@@ -80,6 +90,8 @@ class Results:
     recoveries: dict[str, list[Recovery]] = field(default_factory=dict)
     collapses: list[str] = field(default_factory=list)
     """The failures from which the fleet did not recover."""
+    leaderless: list[str] = field(default_factory=list)
+    """The failures after which the cluster elected no leader."""
 
     def median(self, failure: str, figure: str) -> float:
         """Return the median of one figure of a failure's recoveries."""
@@ -95,7 +107,11 @@ class Results:
         for failure, recoveries in self.recoveries.items():
             cells[f"{FAILURE_LABELS[failure]}: leases lost"] = f"{self.lost(failure)} in {len(recoveries)} runs"
             for figure, (label, form) in RECOVERY_LABELS.items():
-                cells[f"{FAILURE_LABELS[failure]}: {label}"] = form.format(self.median(failure, figure))
+                is_election = figure == "ready" and failure in LOST_MAJORITY_ROWS
+                row = f"{FAILURE_LABELS[failure]}: {LEADER_LABEL if is_election else label}"
+                cells[row] = form.format(self.median(failure, figure))
+        for failure in self.leaderless:
+            cells[f"{FAILURE_LABELS[failure]}: {LEADER_LABEL}"] = f"not in {ELECTION_WAIT_SECONDS_MAX:.0f} s"
         for failure in self.collapses:
             cells[f"{FAILURE_LABELS[failure]}: {RECOVERY_LABELS['works'][0]}"] = f"not in {WAIT_SECONDS_MAX:.0f} s"
         if self.lock_seconds is not None:
@@ -129,9 +145,13 @@ def missed_targets(columns: list[Results]) -> list[str]:
 
 def _targets(results: Results, columns: list[Results]) -> Iterator[tuple[str, float, float]]:
     """Yield the label, the figure and the limit of each target that was measured."""
-    yield "failures without a recovery", len(results.collapses), 0
-    for failure in results.recoveries:
-        yield f"{FAILURE_LABELS[failure]}: leases lost", results.lost(failure), 0
+    yield "failures without a recovery", len(results.collapses) + len(results.leaderless), 0
+    for failure, recoveries in results.recoveries.items():
+        if failure in LOST_MAJORITY_ROWS:
+            slowest = max(recovery.ready for recovery in recoveries)
+            yield f"{FAILURE_LABELS[failure]}: seconds until {LEADER_LABEL}", slowest, ELECTION_SECONDS_MAX
+        else:
+            yield f"{FAILURE_LABELS[failure]}: leases lost", results.lost(failure), 0
     if results.lock_seconds is not None:
         yield "a dead holder's lock is free", results.lock_seconds, LOCK_SECONDS_MAX
     for earlier in columns:

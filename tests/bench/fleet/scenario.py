@@ -61,6 +61,7 @@ class Recovery:
 
     Attributes:
         ready: Seconds until a restarted member has answered a readiness probe, which queues behind the clients.
+            After the loss of a majority, the seconds until there is a leader.
         works: Seconds until the fleet works again.
         resumed: Seconds until every instance has also resumed all its watches.
         cpu: The CPU seconds of all members until the views have checked their keys, including the members' start.
@@ -160,8 +161,9 @@ class Scenario(ABC):
         requests_before = {member.pid: Counters(member).requests() for member in running(self._cluster)}
         polls_before = self._polls
         began = time.monotonic()
-        with failure(self._cluster):
+        with failure(self._cluster) as ended_at:
             ready = time.monotonic()
+            began = ended_at or began
             # Unlike the probe's writes, a read is resent if it goes to the connection of the failed member.
             self._poll("probe")
             works = self._wait_until_working(probe)

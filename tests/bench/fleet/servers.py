@@ -21,8 +21,10 @@ from tests.support.processes import ServerProcess
 
 Cluster = ClusterProcesses | SecuredCluster
 
-Failure = Callable[[Cluster], AbstractContextManager[None]]
-"""Causes a failure on entry. The fleet recovers inside the block, and all members run again after it."""
+Failure = Callable[[Cluster], AbstractContextManager[float | None]]
+"""Causes a failure on entry. The fleet recovers inside the block, and all members run again after it.
+
+A failure that lasts for a while yields the monotonic time at which it ended, and the recovery counts from then."""
 
 THROTTLED_SHARE = 1 / 3
 
