@@ -6,6 +6,8 @@ import json
 import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPSConnection
 from pathlib import Path
 from queue import SimpleQueue
 
@@ -15,7 +17,7 @@ import pytest
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.rpc_pb2 import PutRequest, PutResponse
 from kvserver.wire.messages import frame_message
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, until
 from tests.web.proxies import PROXIES, Proxy, SecureNode, check_through, installed, secure_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -67,6 +69,23 @@ def test_h2load_reaches_health_grpc_and_json_over_http2(node: SecureNode, tmp_pa
 def test_reverse_proxy_passes_puts_and_watches_over_grpc_and_json(node: SecureNode, name: str) -> None:
     need(name)
     check_through(name, node, idle_seconds=0)
+
+
+@pytest.mark.parametrize("name", PROXIES)
+def test_lock_call_ends_when_its_client_disconnects_from_the_reverse_proxy(node: SecureNode, name: str) -> None:
+    need(name)
+    holder, waiter = (json.loads(curl(node, "/v3/lease/grant", b'{"TTL":600}'))["ID"] for _ in range(2))
+    lock, start, end = (b64encode(f"{name}-lock{suffix}".encode()).decode() for suffix in ("", "/", "0"))
+
+    def contenders() -> int:
+        return len(json.loads(curl(node, "/v3/kv/range", json.dumps({"key": start, "range_end": end}).encode()))["kvs"])
+
+    curl(node, "/v3/lock/lock", json.dumps({"name": lock, "lease": holder}).encode())
+    with Proxy(name, node) as proxy:
+        with closing(HTTPSConnection("127.0.0.1", proxy.port, context=proxy.context)) as connection:
+            connection.request("POST", "/v3/lock/lock", json.dumps({"name": lock, "lease": waiter}))
+            until(lambda: contenders() == 2)
+        until(lambda: contenders() == 1, "the abandoned call still waits for the lock")
 
 
 def test_lease_survives_a_burst_of_large_puts_on_its_connection_through_haproxy(node: SecureNode) -> None:
