@@ -80,8 +80,9 @@ class ClusterManager:
             # After an interrupted attempt, parts of the log may have been moved already.
             home.archive(given.wal_path, is_empty=not home.record.is_removed and has_empty_log(fs, given.wal_path))
         is_new = not has_log(fs, given.wal_path)
+        pairing = Pairing(fs, given.data_path, given.wal_path)
         if is_new:
-            Pairing(fs, given.data_path, given.wal_path).check_without_log()
+            pairing.check_without_log()
             if given.force_new_cluster:
                 raise ConfigError(
                     f"--force-new-cluster needs a member's data, and {given.data_path} has none{archive_advice(given)}"
@@ -89,6 +90,13 @@ class ClusterManager:
             home.create()
             if not home.record.cluster_id:
                 await Bootstrapper(given, home, self._clock, self._rng).run()
+        elif not home.record.cluster_id and pairing.is_data_dir_new:
+            raise DataDirError(
+                f"--data-dir={given.data_path} is empty, but --wal-dir={given.wal_path} holds a log. Check that the "
+                "data disk is mounted. If its data is lost, empty the log's directory by moving its files elsewhere, "
+                "and start again to rejoin. Keep those files until this member is healthy, because they may be the "
+                "only copy of some writes"
+            )
         elif not home.record.cluster_id:
             raise ConfigError(
                 f"--data-dir={given.data_path} has no cluster that machines can join, and {given.wal_path} holds a "

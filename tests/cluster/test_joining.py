@@ -21,7 +21,7 @@ from recipes.sync import Client
 from tests.cluster.machines import JoiningProcess, Machines, context_of, exported, kvserver
 from tests.integration.test_secrets import forms, stored
 from tests.support.etcd import ETCDCTL
-from tests.support.waiting import until
+from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -245,3 +245,26 @@ def test_member_can_change_its_address_and_force_new_cluster_is_ignored_on_the_n
         m1.start()
         assert "--force-new-cluster is ignored" in m1.log()
         assert [member["ID"] for member in m1.members()] == ids
+
+
+def test_member_that_lost_its_data_disk_keeps_its_log_and_rejoins_as_advised(tmp_path: Path) -> None:
+    with Machines(tmp_path, start=False) as machines:
+        for machine in machines:
+            machine.args.append(f"--wal-dir={tmp_path / f'log-{machine.name}'}")
+        m1, _, m3 = machines.start()
+        with m1.client() as kv:
+            kv.put("greeting", "hello")
+        m3.wipe()
+        log = tmp_path / "log-m3"
+        segments = {path: path.read_bytes() for path in log.glob("*.wal")}
+
+        assert m3.start(wait=False).wait_end() != 0
+        assert "empty the log's directory by moving its files elsewhere" in m3.log()
+        assert segments
+        assert {path: path.read_bytes() for path in log.glob("*.wal")} == segments
+
+        log.rename(tmp_path / "kept")
+        log.mkdir()
+        m3.start(wait=False).wait_ready(SECONDS_MAX)
+        with m3.client() as kv:
+            assert kv.range("greeting").count == 1

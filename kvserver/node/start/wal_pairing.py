@@ -111,6 +111,11 @@ class Pairing:
         self.mark = min(common or fitting or {MARK_PREFIX + token_hex(8) + checksum})
 
     @property
+    def is_data_dir_new(self) -> bool:
+        """Whether the data directory has never been used with a log, and does not contain one."""
+        return self._wal_path != self._inner_path and not self._fs.is_dir(str(self._snap_path))
+
+    @property
     def random_id(self) -> str:
         """The random hexadecimal part of the mark."""
         return self.mark.split("-")[1]
@@ -142,8 +147,10 @@ class Pairing:
 
     def _by_contents(self, metadata: bytes, cluster_id: int) -> str | None:
         """Return why the contents of the two directories conflict, or None."""
+        if self.is_data_dir_new:
+            return "the data directory is new, and the log is not"
         if not self._fs.is_dir(str(self._snap_path)):
-            return None if self._wal_path == self._inner_path else "the data directory is new, and the log is not"
+            return None
         snapshotter = self._snapshotter()
         snapshots = snapshotter.list()
         for info in snapshots:
