@@ -244,6 +244,13 @@ def test_join_under_a_live_members_name_is_rejected_with_both_addresses(tended: 
     assert all(url in text for url in living.peer_urls + second.peer_urls)
 
 
+def test_join_at_another_spelling_of_a_live_members_ipv6_address_must_wait(tended: Tended) -> None:
+    tended.join(Applicant(8, "first", ("http://[fd00::a]:2380",)))
+    tended.wait(2)
+    result = tended.apply(Applicant(9, "second", ("http://[fd00:0::A]:2380",)))
+    assert "first (8), which has its name or address" in refusal(result, Code.UNAVAILABLE)
+
+
 def test_join_request_from_a_known_member_at_a_new_address_updates_its_peer_urls(tended: Tended) -> None:
     moved = Applicant(tended.victim.member_id, tended.namesake().name, ("http://127.0.0.1:9",))
     assert tended.apply(moved) == b""

@@ -6,7 +6,8 @@ import pytest
 
 from kvserver.config import Config
 from kvserver.errors import ConfigError
-from kvserver.node.core.membership import Member
+from kvserver.node.core.membership import Member, member_id_of
+from kvserver.node.start.advertised_urls import with_stored_entry
 from kvserver.node.start.bootstrap import (
     ClusterView,
     Identity,
@@ -20,6 +21,8 @@ from kvserver.node.start.bootstrap import (
 
 URLS = {name: f"http://127.0.0.1:{port}" for name, port in (("a", 12380), ("b", 22380), ("c", 32380))}
 CLUSTER = ",".join(f"{name}={url}" for name, url in URLS.items())
+
+SHORT_IPV6, LONG_IPV6 = "http://[fd00::a]:2380", "http://[FD00:0:0:0:0:0:0:000A]:2380"
 
 
 def member(name: str, state: str = "new", cluster: str = CLUSTER, advertise: str = "", token: str = "t") -> Config:
@@ -162,3 +165,42 @@ def test_data_dir_owner_check_accepts_another_members_url_only_if_allowed_and_th
 def test_data_dir_owner_check_accepts_a_member_with_a_new_peer_url() -> None:
     founders = found(member("a"), None).founders
     check_data_dir_owner(member("a", advertise="http://127.0.0.1:1"), 0xD5811B26AE265D01, founders)
+
+
+@pytest.mark.parametrize(("listed", "advertised"), [(LONG_IPV6, SHORT_IPV6), (SHORT_IPV6, LONG_IPV6)])
+def test_ipv6_address_may_be_spelled_differently_and_the_listed_text_gives_the_id(listed: str, advertised: str) -> None:
+    identity = found(member("a", cluster=f"a={listed}", advertise=advertised), None)
+    assert identity.founders == (Member(member_id_of([listed], "t"), (listed,), "a"),)
+
+
+@pytest.mark.parametrize("advertised", ["http://[fd00::b]:2380", "http://[fd00::a]:2381", "https://[fd00::a]:2380"])
+def test_another_ipv6_url_is_rejected_and_quoted_as_written(advertised: str) -> None:
+    with pytest.raises(ConfigError, match=r"has a=http://\[FD00:0:0:0:0:0:0:000A\]:2380 but missing"):
+        found(member("a", cluster=f"a={LONG_IPV6}", advertise=advertised), None)
+
+
+def test_two_initial_members_cannot_share_an_ipv6_address_by_spelling_it_differently() -> None:
+    with pytest.raises(ConfigError, match="duplicate url"):
+        found(member("a", cluster=f"a={SHORT_IPV6},b={LONG_IPV6}", advertise=SHORT_IPV6), None)
+
+
+def test_joining_member_finds_the_unstarted_member_with_another_spelling_of_its_ipv6_address() -> None:
+    running = ClusterView(
+        77, (Member(5, (LONG_IPV6,), "lost", ("http://h:1",)), Member(6, ("http://[fd00::0a]:2380",)))
+    )
+    config = member("b", "existing", cluster=f"b={SHORT_IPV6}", advertise=SHORT_IPV6)
+    assert is_expected(config, running)
+    assert found(config, running) == Identity(77, 6)
+
+
+def test_data_dir_owner_check_recognises_another_spelling_of_an_ipv6_address() -> None:
+    members = (Member(5, (LONG_IPV6,), "a"), Member(6, (URLS["b"],), "b"))
+    config = member("a", advertise=SHORT_IPV6)
+    check_data_dir_owner(config, 5, members)
+    with pytest.raises(ConfigError, match="belongs to member 5"):
+        check_data_dir_owner(config, 6, members)
+
+
+def test_stored_member_list_confirms_an_entry_with_another_spelling_of_its_ipv6_address() -> None:
+    config = Config(name="a", initial_cluster=f"a={SHORT_IPV6}", listen_peer_urls=("http://[::]:2380",))
+    assert with_stored_entry(config, 5, [Member(5, (LONG_IPV6,))]).initial_advertise_peer_urls == (SHORT_IPV6,)

@@ -32,6 +32,7 @@ from enum import StrEnum
 from kvserver import errors, limits
 from kvserver.cluster.autopilot.failure_detector import FailureDetector
 from kvserver.cluster.bootstrap.formation import Applicant
+from kvserver.config.flag_parsing import canonical_urls
 from kvserver.errors import Code, KvError
 from kvserver.node.core.membership import Member, Membership, addition, move, promotion, removal
 from kvserver.raft import ConfChange, RawNode
@@ -117,7 +118,8 @@ def _count_voters(membership: Membership) -> int:
 
 def _is_same_machine(one: Member | Applicant, other: Member | Applicant) -> bool:
     """Return whether name or address match. Either may change after a disk loss, as names default to the address."""
-    return bool(one.name and one.name == other.name) or not set(one.peer_urls).isdisjoint(other.peer_urls)
+    shared_urls = canonical_urls(one.peer_urls) & canonical_urls(other.peer_urls)
+    return bool(one.name and one.name == other.name) or bool(shared_urls)
 
 
 def _succeeds_any(spare: Member, voters: Iterable[Member]) -> bool:

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from kvserver.config import Config
-from kvserver.config.flag_parsing import address_of
+from kvserver.config.flag_parsing import address_of, canonical_urls
 from kvserver.config.options import DEFAULT_PEER_URL
 from kvserver.node.core.membership import Member
 from kvserver.system.dialing import resolve, socket_address
@@ -39,7 +39,8 @@ async def with_resolved_entry(config: Config, *, is_restart: bool) -> Config:
 def with_stored_entry(config: Config, member_id: int, members: Iterable[Member]) -> Config:
     """Return the configuration with the member's entry as its advertised URLs, if the stored member list agrees."""
     urls = _candidate_urls(config)
-    if urls and any(member.member_id == member_id and set(member.peer_urls) == set(urls) for member in members):
+    stored = (url for member in members if member.member_id == member_id for url in member.peer_urls)
+    if urls and canonical_urls(stored) == canonical_urls(urls):
         return replace(config, initial_advertise_peer_urls=urls)
     return config
 

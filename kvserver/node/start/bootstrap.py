@@ -22,6 +22,7 @@ from typing import NamedTuple
 import orjson
 
 from kvserver.config import Config
+from kvserver.config.flag_parsing import canonical_urls
 from kvserver.errors import ConfigError
 from kvserver.node.core.membership import Member, cluster_id_of, member_id_of
 
@@ -107,8 +108,15 @@ def is_expected(config: Config, view: ClusterView) -> bool:
 
     False may be temporary: the queried peer may apply the ``member add`` slightly later than the member that served it.
     """
-    own = set(config.initial_members.get(config.name, ()))
-    return any(set(member.peer_urls) == own for member in view.members)
+    return _own_entry(config, view) is not None
+
+
+def _own_entry(config: Config, view: ClusterView) -> Member | None:
+    """Return the member of a running cluster that has this member's peer URLs."""
+    own = canonical_urls(config.initial_members.get(config.name, ()))
+    matches = (member for member in view.members if canonical_urls(member.peer_urls) == own)
+    # As in etcd, `member add` accepts another spelling of a member's address. The new member has no client URLs yet.
+    return min(matches, key=lambda member: bool(member.client_urls), default=None)
 
 
 def found(config: Config, view: ClusterView | None, content: bytes = b"") -> Identity:
@@ -129,7 +137,7 @@ def found(config: Config, view: ClusterView | None, content: bytes = b"") -> Ide
             f'couldn\'t find local name "{config.name}" in the {listed}; add it to --initial-cluster or set --name'
         )
     urls = [url for urls in config.initial_members.values() for url in urls]
-    if len(set(urls)) < len(urls):
+    if len(canonical_urls(urls)) < len(urls):
         raise ConfigError(f"{listed} has duplicate url; give each member its own")
     if config.initial_cluster_state == "existing":
         return _join(config, view)
@@ -139,18 +147,24 @@ def found(config: Config, view: ClusterView | None, content: bytes = b"") -> Ide
 
 def _check_advertised(config: Config, own: tuple[str, ...]) -> None:
     advertised = config.initial_advertise_peer_urls
-    if missing := sorted(set(own) - set(advertised)):
+    if missing := _missing(own, advertised):
         listed = ",".join(f"{config.name}={url}" for url in missing)
         raise ConfigError(
             f"--initial-cluster has {listed} but missing from --initial-advertise-peer-urls={','.join(advertised)}; "
             "both must name the same URLs"
         )
-    if missing := sorted(set(advertised) - set(own)):
+    if missing := _missing(advertised, own):
         listed = ",".join(f"{config.name}={url}" for url in own)
         raise ConfigError(
             f"--initial-advertise-peer-urls has {','.join(missing)} but missing from --initial-cluster={listed}; both "
             "must name the same URLs"
         )
+
+
+def _missing(urls: Iterable[str], among: Iterable[str]) -> list[str]:
+    """Return those of ``urls`` that ``among`` lacks, as they were written."""
+    present = canonical_urls(among)
+    return sorted(url for url in urls if present.isdisjoint(canonical_urls([url])))
 
 
 def _begin(config: Config, view: ClusterView | None, content: bytes) -> Identity:
@@ -204,9 +218,9 @@ def _join(config: Config, view: ClusterView | None) -> Identity:
         raise ConfigError(
             f"no peer sent the member list ({others}); --initial-cluster-state=existing needs a running member"
         )
-    own = set(config.initial_members[config.name])
-    member = next((member for member in view.members if set(member.peer_urls) == own), None)
+    member = _own_entry(config, view)
     if member is None:
+        own = config.initial_members[config.name]
         running = ", ".join(f"{member.member_id:x}={','.join(member.peer_urls)}" for member in view.members)
         raise ConfigError(
             f"--initial-cluster={config.initial_cluster}: the running cluster {view.cluster_id:x} has no member with "
@@ -229,12 +243,13 @@ def check_data_dir_owner(config: Config, member_id: int, members: Sequence[Membe
     Raises:
         ConfigError: the flags belong to another member; two members with one id would break the cluster.
     """
-    advertised = set(config.initial_advertise_peer_urls)
+    advertised = config.initial_advertise_peer_urls
+    at_address = [member for member in members if canonical_urls(advertised) & canonical_urls(member.peer_urls)]
     own = next((member for member in members if member.member_id == member_id), None)
-    if own is None or not advertised.isdisjoint(own.peer_urls) or (may_swap and config.name == own.name):
+    if own is None or own in at_address or (may_swap and config.name == own.name):
         return
-    other = next((member for member in members if not advertised.isdisjoint(member.peer_urls)), None)
-    if other is not None:
+    if at_address:
+        other = at_address[0]
         raise ConfigError(
             f"--data-dir={config.data_path} holds the data of member {member_id:x} "
             f"({own.name or 'not named yet'}, {','.join(own.peer_urls)}), but "
