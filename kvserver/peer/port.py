@@ -130,7 +130,7 @@ class PeerPort:
             await self._http_server.close()
 
     def _open_connections(self) -> int:
-        return sum(not stream.closed() for stream in self._streams)
+        return sum(not stream.closed() for stream in self._streams) + self._listener.pending_count
 
     def _serve(self, sock: socket.socket, peer: str) -> None:
         assert self._http_server is not None

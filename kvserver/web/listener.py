@@ -82,7 +82,7 @@ class Listener:
         http: receives HTTP/1.1 connections; None disables HTTP.
         join: receives connections from machines with a join token; if it is the only handler, others close silently.
         credentials: for the TLS URLs; TLS and plaintext URLs can be mixed, even on one port.
-        open_connections: returns the number of handed-over connections that are still open.
+        open_connections: returns the number of connections that count towards the limit, including pending ones.
         connections_max: the connection limit.
         reuse_port: whether to set SO_REUSEPORT.
         preamble: a secret that each connection must send before its protocol; empty for none.
@@ -279,7 +279,7 @@ class Listener:
     def _accept(self, listening: socket.socket, count_max: int = 0) -> None:
         handshakes = self._handshakes if listening in self._secure else None
         for _ in range(count_max or (limits.ACCEPT_BATCH if handshakes is None else limits.ACCEPT_BATCH_TLS)):
-            if self._open_connections() + self.pending_count >= self._connections_max:
+            if self._open_connections() >= self._connections_max:
                 self._pause(listening, f"reached the limit of {self._connections_max} open connections")
                 return
             try:

@@ -7,6 +7,7 @@ import errno
 import logging
 import os
 import socket
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -378,6 +379,26 @@ async def test_listener_pauses_accepting_at_the_connection_limit_and_resumes(
         assert (await late.answer()).status == 200
         for client in (*first[1:], late):
             await client.close()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("flag", "reserved"), [("listen_client_http_urls", 0), ("listen_metrics_urls", 2)])
+async def test_silent_connections_of_all_ports_count_towards_one_limit(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, flag: str, reserved: int
+) -> None:
+    monkeypatch.setattr("kvserver.web.server.connections_max", lambda: 3)
+    monkeypatch.setattr(limits, "METRICS_CONNECTIONS_RESERVED", 2)
+    async with serving(**{flag: ("http://127.0.0.1:0",)}) as served:
+        (other_url,) = served.web.http_urls + served.web.metrics_urls
+        with ExitStack() as stack:
+            for port, pauses in ((served.port, 1), (int(other_url.rpartition(":")[2]), 2)):
+                for _ in range(6):
+                    stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+                await eventually(
+                    lambda pauses=pauses: sum(bool(one._paused) for one in served.web._listeners) == pauses
+                )
+            assert sum(one.pending_count for one in served.web._listeners) == 3 + reserved
+    assert f"limit of {3 + reserved} open connections" in caplog.text
 
 
 @pytest.mark.asyncio
