@@ -206,11 +206,7 @@ class FastPathConnection(Exchange):
         target = head.target
         if self.certificate_name:
             target = self._site.target_with_certificate(head.start_line, target)
-        try:
-            target.run(self, data[end:])
-        except Exception:
-            log.exception("failed to handle %s %s", head.start_line.method, head.start_line.path)
-            self.send_text(500, "Internal Server Error")
+        self._submit(target, data[end:])
 
     def _fall_back(self, data: bytes) -> None:
         """Hand the connection over to Tornado."""

@@ -23,6 +23,7 @@ from kvserver import limits
 from kvserver.proto.fields import is_repeated
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.web.jsonpb import Codec, codec_of
+from kvserver.web.time_slices import TimeSlices
 
 Slices = Generator[None, None, list[bytes]]
 """A generator that yields after each slice and returns the JSON in parts."""
@@ -38,24 +39,32 @@ class Conversion:
     Args:
         slices: the conversion.
         done: called with the JSON parts, or with the exception.
+        time_slices: bounds the time of all conversions together.
     """
 
-    def __init__(self, slices: Slices, done: Callable[[list[bytes] | Exception], None]) -> None:
-        self._slices = slices
+    def __init__(
+        self, slices: Slices, done: Callable[[list[bytes] | Exception], None], time_slices: TimeSlices
+    ) -> None:
+        self._slices: Slices | None = slices
         self._done = done
         self._paused_at = inf
-        self._next: asyncio.Handle | None = None
+        self._time_slices = time_slices
 
     def run(self) -> None:
-        """Run for one time slice, and continue in the next loop iteration if unfinished."""
-        self._next = None
+        """Run for one time slice when there is time, and continue in the next loop iteration if unfinished."""
+        self._time_slices.submit(self._advance)
+
+    def _advance(self) -> None:
+        slices = self._slices
+        if slices is None:
+            return  # cancelled
         now = time.monotonic()
         share = (now - self._paused_at) / 4  # of the time others used: a busy loop must not starve a large response
         until = now + min(max(share, limits.JSON_SLICE_SECONDS_MIN), limits.JSON_SLICE_SECONDS_MAX)
         try:
-            next(self._slices)
+            next(slices)
             while time.monotonic() < until:
-                next(self._slices)
+                next(slices)
         except StopIteration as stop:
             self._done(stop.value)
         except Exception as error:
@@ -66,12 +75,11 @@ class Conversion:
 
     def run_soon(self) -> None:
         """Schedule the conversion for the next loop iteration."""
-        self._next = asyncio.get_running_loop().call_soon(self.run)
+        asyncio.get_running_loop().call_soon(self.run)
 
     def cancel(self) -> None:
         """Cancel the conversion; ``done`` will not be called."""
-        if self._next is not None:
-            self._next.cancel()
+        self._slices = None
 
 
 def has_few_values(codec: Codec, message: bytes) -> bool:
