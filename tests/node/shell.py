@@ -212,8 +212,15 @@ class Shell(Member):
 
     # -- steps ------------------------------------------------------------------------------------------------------
 
+    def _check_forwarded_bytes(self) -> None:
+        """Compare the running sum with a recount."""
+        proposals = self.engine._proposals
+        sent = [proposal for _, proposal in (*proposals._former.values(), *proposals._sent.values())]
+        assert proposals.forwarded_bytes == sum(len(data or b"") for data, *_ in (*proposals.waiting, *sent))
+
     def _check(self) -> None:
         """Complain about what went wrong in a turn."""
+        self._check_forwarded_bytes()
         if self.driver.fault is not None:
             raise self.driver.fault
         assert not self.complaints, self.complaints

@@ -108,7 +108,7 @@ class TrustLedger:
 
     async def catch_up(self) -> None:
         """Wait until this member has applied all previously acknowledged changes."""
-        await outcome(lambda _, done: self._engine.read(lambda error: done(error or b"")), b"")
+        await outcome(lambda _, done: self._engine.read(lambda error: done(error or b""), is_internal=True), b"")
 
     async def note_issued(self, certificates: Iterable[str], holder: str, member_id: int = 0) -> None:
         """Record the holder of these certificates, unless already recorded."""

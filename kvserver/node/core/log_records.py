@@ -84,6 +84,8 @@ FORWARDABLE = frozenset(
     )
 )
 """The kinds that any member may propose, with or without a ``NAMED`` prefix."""
+MEMBERSHIP_KINDS = (MEMBER_PUBLISH, SETTINGS)
+"""The kinds that a member needs to start, to join or to renew its certificate. Clients cannot crowd them out."""
 
 # Types of records in the write-ahead log.
 ENTRIES = 1

@@ -81,6 +81,11 @@ def decode_batch(payload: bytes) -> tuple[int, list[bytes]]:
     return term, datas
 
 
+def _has_membership_entry(batch: bytes) -> bool:
+    _, datas = decode_batch(batch)
+    return any(data.startswith(log_records.MEMBERSHIP_KINDS, log_records.FORWARDED_BYTES) for data in datas)
+
+
 class PendingProposals:
     """Matches log entries to the proposals waiting for them.
 
@@ -97,6 +102,8 @@ class PendingProposals:
         self.elsewhere = False
         """Whether proposals outside ``own`` may be waiting for an entry. The hot path checks only this flag."""
         self._taken: dict[int, _SeenBatches] = {}
+        self.forwarded_bytes = 0
+        """The total size of the proposals outside ``own``. It is a running sum, because each write reads it."""
 
     def __len__(self) -> int:
         return len(self.own) + self.forwarded_count
@@ -106,13 +113,21 @@ class PendingProposals:
         """The number of proposals that depend on another leader."""
         return len(self.waiting) + len(self._former) + len(self._sent)
 
-    @property
-    def forwarded_bytes(self) -> int:
-        """The total size of the proposals that depend on another leader."""
-        sent = (proposal for places in (self._former, self._sent) for _, proposal in places.values())
-        return sum(len(data) for data, *_ in (*self.waiting, *sent) if data is not None)
+    def _release(self, proposal: Proposal) -> Proposal:
+        """Stop counting a proposal in ``forwarded_bytes``, and return it."""
+        self.forwarded_bytes -= _size_of(proposal)
+        return proposal
 
     # -- proposing ------------------------------------------------------------------------------------------------
+
+    def add_waiting(self, proposal: Proposal) -> None:
+        """Queue a new proposal for the leader."""
+        self.waiting.append(proposal)
+        self.forwarded_bytes += _size_of(proposal)
+
+    def appended(self, index: int) -> None:
+        """Record that this member has appended the first waiting proposal to its own log."""
+        self.own[index] = self._release(self.waiting.popleft())
 
     def batches(self, term: int) -> list[tuple[bytes, list[bytes]]]:
         """Group the waiting proposals into batches for the leader of ``term``, each with its proposal ids."""
@@ -155,7 +170,7 @@ class PendingProposals:
             if identity not in self._sent:
                 continue
             _term, proposal = self._sent.pop(identity)
-            _data, _request, done, _tick = proposal
+            _data, _request, done, _tick = self._release(proposal)
             if done is not None:
                 done(error)
 
@@ -163,6 +178,7 @@ class PendingProposals:
         """Record that this member lost the leadership of ``term``, so another leader may overwrite its entries."""
         for index, proposal in self.own.items():
             self._former[index, term] = term, proposal
+            self.forwarded_bytes += _size_of(proposal)
         self.own.clear()
         self._taken.clear()
         self.elsewhere = True
@@ -173,10 +189,10 @@ class PendingProposals:
         """Remove and return the proposal for an entry that is not in ``own``, or return None."""
         former = self._former.pop((entry.index, entry.term), None)
         if former is not None:
-            return former[1]
+            return self._release(former[1])
         if entry.type == 0 and entry.data[:1] == log_records.FORWARDED:
             found = self._sent.pop(entry.data[1:17], None)
-            return None if found is None else found[1]
+            return None if found is None else self._release(found[1])
         self.elsewhere = bool(self._former or self._sent)
         return None
 
@@ -206,16 +222,16 @@ class PendingProposals:
             overdue.append(index)
         late = [self.own.pop(index) for index in overdue]
         if self.elsewhere or self.waiting:
-            late += _pop_late(self._former, oldest)
-            late += _pop_late(self._sent, oldest)
+            late += map(self._release, _pop_late(self._former, oldest))
+            late += map(self._release, _pop_late(self._sent, oldest))
             if any(proposal[3] <= oldest for proposal in self.waiting):
-                late += [proposal for proposal in self.waiting if proposal[3] <= oldest]
+                late += [self._release(proposal) for proposal in self.waiting if proposal[3] <= oldest]
                 self.waiting = deque(proposal for proposal in self.waiting if proposal[3] > oldest)
         return late
 
     def forget_former(self) -> list[Proposal]:
         """Remove and return the proposals that wait for another leader's entry."""
-        ended = [proposal for places in (self._former, self._sent) for _, proposal in places.values()]
+        ended = [self._release(proposal) for places in (self._former, self._sent) for _, proposal in places.values()]
         self._former.clear()
         self._sent.clear()
         self.elsewhere = False
@@ -226,6 +242,7 @@ class PendingProposals:
         ended = [*self.own.values(), *self.forget_former(), *self.waiting]
         self.own.clear()
         self.waiting.clear()
+        self.forwarded_bytes = 0
         return ended
 
     # -- leading --------------------------------------------------------------------------------------------------
@@ -247,6 +264,10 @@ class PendingProposals:
         if taken is None:
             taken = self._taken[incarnation] = _SeenBatches()
         return datas if taken.add(sequence) else []
+
+
+def _size_of(proposal: Proposal) -> int:
+    return len(proposal[0] or b"")
 
 
 def _pop_late(places: dict[Place, tuple[int, Proposal]], oldest: int) -> list[Proposal]:
@@ -346,7 +367,7 @@ class ProposalForwarding:
                 index = self._raft.propose(data)
             except ProposalDroppedError:
                 return  # leadership transfer or full log: retry on the next tick or with the next leader
-            self._proposals.own[index] = waiting.popleft()
+            self._proposals.appended(index)
 
     def _on_response(self, batch: _Batch, now: int, result: Result) -> None:
         """Handle the leader's response to a batch sent at tick ``now``."""
@@ -366,12 +387,17 @@ class ProposalForwarding:
         """Reset the backoff after a leader change."""
         self._backoff_until = 0
 
-    def take(self, payload: bytes) -> Result:
-        """Append a batch forwarded by a follower, and return the response."""
+    def take(self, payload: bytes, *, is_busy: bool) -> Result:
+        """Append a batch forwarded by a follower, and return the response.
+
+        An overloaded leader (``is_busy``) accepts only a batch that contains an entry which a member needs.
+        """
         raft = self._raft
         if not raft.is_leader:
             return errors.NotLeaderError()
         try:
+            if is_busy and not _has_membership_entry(payload):
+                return errors.TooManyRequestsError()
             datas = self._proposals.take(payload, raft.term)
             if datas:
                 raft.propose_batch(datas)

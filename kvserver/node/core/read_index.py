@@ -60,7 +60,7 @@ class LinearizableReads:
 
     @property
     def has_reserve(self) -> bool:
-        """Whether an urgent read fits into the room that the others cannot take."""
+        """Whether an urgent or internal read fits into the room that the others cannot take."""
         return len(self.waiting) < 2 * limits.PENDING_READS_MAX
 
     def ask(self, now: int) -> None:
