@@ -49,7 +49,7 @@ def runs_user_code(schema: Mapping[str, Any]) -> bool:
         *(fields.values() if isinstance(fields, dict) else fields),
         *schema.get("definitions", ()),
     ]
-    return any(map(runs_user_code, parts))
+    return any(runs_user_code(part) for part in parts)
 
 
 def _is_plain(default: object, depth: int = 0) -> bool:

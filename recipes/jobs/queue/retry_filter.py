@@ -22,4 +22,4 @@ class RetryFilter:
     def __call__(self, error: Exception) -> bool:
         if isinstance(error, self._types):
             return True
-        return isinstance(error, ExceptionGroup) and all(map(self, error.exceptions))
+        return isinstance(error, ExceptionGroup) and all(self(inner) for inner in error.exceptions)

@@ -44,7 +44,7 @@ def _ambiguity_remedy(value: object, format_spec: str = "") -> str | None:
     if isinstance(value, Set | Mapping):
         return "pass a sorted list of the items"
     if isinstance(value, list | tuple):
-        return next(filter(None, map(_ambiguity_remedy, value)), None)
+        return next((remedy for item in value if (remedy := _ambiguity_remedy(item))), None)
     if isinstance(value, datetime) and value.utcoffset() and not format_spec:
         return "convert the time to UTC"
     if isinstance(value, Number) and not isinstance(value, Rational) and not format_spec:  # 1, 1.0 and Decimal("1.00")
