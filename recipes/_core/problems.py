@@ -49,7 +49,15 @@ class ProblemReporter:
         """Whether the problem was reported, and has not ended."""
         return self._problems.get(self, now()) is not None
 
-    def report(self, cause: str, remedy: str, *, error: BaseException | None = None, seconds: float = math.inf) -> None:
+    def report(
+        self,
+        cause: str,
+        remedy: str,
+        *,
+        error: BaseException | None = None,
+        seconds: float = math.inf,
+        level: int = logging.WARNING,
+    ) -> None:
         """Begin the problem with a warning, or update its texts without one.
 
         Args:
@@ -57,6 +65,7 @@ class ProblemReporter:
             remedy: What to do about it.
             error: An exception whose traceback belongs in the log.
             seconds: After this time the problem ends by itself, unless it is reported again.
+            level: The level of the log record.
         """
         earlier = self._problems.get(self, now())
         since = datetime.now(UTC) if earlier is None else earlier.since
@@ -68,7 +77,7 @@ class ProblemReporter:
         if not self._is_flapping():
             self._warned_at = [*self._warned_at, now()][-FLAPPING_WARNINGS:]
             self._is_logged = True
-            self._logger.warning("%s: %s; %s", self._subject, cause, remedy, exc_info=error, extra=self._fields)
+            self._logger.log(level, "%s: %s; %s", self._subject, cause, remedy, exc_info=error, extra=self._fields)
 
     def clear(self) -> None:
         """End the problem, if it is active, and log that."""

@@ -22,11 +22,11 @@ from typing import Any
 import orjson
 
 from recipes._base.arguments import unique_owner
-from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.leases.observed_lease import ObservedLease
 from recipes._core.leases.record_writer import RecordWriter
 from recipes._core.leases.session_source import SharedSession
+from recipes._core.loop_monitor import LoopMonitor
 from recipes.client.cancellation import closing, past_deadline
 from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.session import Session
@@ -105,12 +105,14 @@ class _LayerRecord:
         layer.on_progress = self._schedule
         # This write is not delayed, because the process counts as dead while its record names a lease that has ended.
         lease.listeners.append(self._due.set)
-        self._task = start_detached(self._maintain(), name="recipes-config-record")
+        self._loops = LoopMonitor(self._client, f"configuration {self._name}")
+        self._task = self._loops.start(self._maintain(), "lists this process as a reader", name="recipes-config-record")
 
     async def close(self) -> None:
         self._layer.on_progress = None
         self._layer.reports.withdraw()
         self._unschedule()
+        self._loops.close()
         self._task.cancel()
         await asyncio.wait({self._task})
         with past_deadline(True):

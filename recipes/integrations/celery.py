@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from pydantic import AwareDatetime, BaseModel, ValidationError
 
 from recipes._base.arguments import plain_name
+from recipes._base.failures import EXITS, describe_error
 from recipes._base.loggers import get_logger
 from recipes._base.time_zones import standard_zone
 from recipes.client.client import Client
@@ -120,9 +121,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         began = time.monotonic()
         try:
             is_due, seconds = self.is_due(entry)
-        except ClientError:
+        except (ClientError, *EXITS):
             raise
-        except Exception:  # a custom schedule must not stop the other entries
+        except BaseException:  # a custom schedule must not stop the other entries
             logger.exception("beat cannot calculate the next run of %r", entry.name)
             is_due = False
             seconds = None
@@ -153,7 +154,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     ) -> tuple[bool, float | None]:
         key = self._prefix + entry.name
         schedule = entry.schedule
-        now = schedule.maybe_make_aware(schedule.now())
+        now = schedule.maybe_make_aware(_call_schedule(schedule.now))
         instant = now.astimezone(UTC)  # arithmetic in a zone would use wall times
         self._started = min(self._started or instant, instant)
         if record is not None and is_premature(record.last_run, instant):
@@ -168,7 +169,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             is_rebased = record.last_run < self._started < record.next_run and _may_have_changed(schedule, record)
             last_run = self._started if is_rebased else record.last_run
             entry.last_run_at = last_run.astimezone(now.tzinfo)
-            is_due, seconds = entry.is_due()
+            is_due, seconds = _call_schedule(entry.is_due)
             if is_rebased and not is_due:
                 # Stored, or the next process to start would judge by the next run of the old schedule.
                 next_run = instant + timedelta(seconds=seconds)
@@ -183,7 +184,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 return False, RETRY_SECONDS
 
         # Either the entry is due, or it is new and gets a start time that all processes share.
-        seconds = schedule.is_due(now)[1]
+        seconds = _call_schedule(schedule.is_due, now)[1]
         claim = "" if record is None else f"{self._id}-{revision}"
         update = _BeatRecord(last_run=instant, next_run=instant + timedelta(seconds=seconds or 0), claim=claim)
         if claim:
@@ -239,6 +240,14 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def info(self) -> str:
         """The scheduler's line in beat's startup banner."""
         return f"    . keys -> {self._client.namespace.decode(errors='replace')}{self._prefix}"
+
+
+def _call_schedule(method: Callable[..., Any], *args: object) -> Any:
+    """Call a schedule's method. If it uses a client itself, its error must not pause beat as an outage would."""
+    try:
+        return method(*args)
+    except ClientError as error:
+        raise RuntimeError(f"the schedule raised {describe_error(error)}") from error
 
 
 def _connect_to_any(connection: Any) -> None:

@@ -20,9 +20,10 @@ from functools import partial
 from traceback import walk_stack
 from types import FrameType, TracebackType
 
-from recipes._base.lifecycle import first_of, start_detached
+from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes._base.problem import Problem
+from recipes._core.loop_monitor import LoopMonitor
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client, client_for
 from recipes.client.event_loops.background import lease_loop, temporary_loop
@@ -65,6 +66,7 @@ class LoopWatchdog:
         self._has_responded = True
         self._lease_loop = lease_loop()
         self._task: asyncio.Task[None] | None = None
+        self._loops = LoopMonitor(client, self._subject)
         post_unless_closed(self._lease_loop, self._start)
 
     def close(self) -> None:
@@ -80,9 +82,10 @@ class LoopWatchdog:
     # on the lease loop
 
     def _start(self) -> None:
-        self._task = start_detached(self._watch(), name="recipes-watchdog")
+        self._task = self._loops.start(self._watch(), "watches its event loop", name="recipes-watchdog")
 
     def _cancel(self) -> None:
+        self._loops.close()
         if self._task is not None:
             self._task.cancel()
 

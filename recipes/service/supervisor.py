@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable
 
 from recipes._base.callables import perform
+from recipes._base.failures import is_interruption
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
@@ -57,7 +58,9 @@ class LoopSupervisor:
                 rejection = ""
                 try:
                     await perform(run)
-                except Exception as error:
+                except BaseException as error:
+                    if is_interruption(error):
+                        raise
                     logger.exception("service %s: the %s failed; restarting it", self._service, description)
                     if vital and isinstance(error, ClientError) and not is_transient(error):
                         rejection = f"not running, because the cluster rejects its requests ({error})"

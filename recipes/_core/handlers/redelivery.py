@@ -27,14 +27,6 @@ def retry_seconds(first: float, tries: int) -> float:
     return min(first * factor, max(first, RETRY_SECONDS_MAX))
 
 
-def describe_error(error: BaseException) -> str:
-    """Return an exception's type and text, even if its ``__str__`` raises."""
-    try:
-        return f"{type(error).__name__}: {error}"
-    except Exception:
-        return f"{type(error).__name__}: <str() failed>"
-
-
 def is_store_full(error: BaseException) -> bool:
     """Return whether the server rejected a write for lack of space."""
     return isinstance(error, ClientError) and error.message == NO_SPACE_TEXT

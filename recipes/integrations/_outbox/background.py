@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from recipes._base.callables import run_in_background
-from recipes._base.lifecycle import start_detached
+from recipes._core.loop_monitor import LoopMonitor
 from recipes.client.event_loops.background import background_loop
 from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.forking import keep, register_after_fork
@@ -33,6 +33,7 @@ class BackgroundWork:
         self._database = database
         self._work = work
         self._running: dict[asyncio.AbstractEventLoop, tuple[asyncio.Task[None], asyncio.Event]] = {}
+        self._loops = LoopMonitor(runtime.connection.client, database.label)
         runtime.add_resource(self)
         register_after_fork(self)
 
@@ -53,7 +54,8 @@ class BackgroundWork:
         loop = asyncio.get_running_loop()
         if loop not in self._running:
             notified = asyncio.Event()
-            task = run_in_background(start_detached(self._work(notified), name="recipes-outbox"))
+            job = "maintains an outbox or inbox table"
+            task = run_in_background(self._loops.start(self._work(notified), job, name="recipes-outbox"))
             self._running[loop] = task, notified
             task.add_done_callback(lambda _: self._running.pop(loop, None))
         return self._running[loop][1]
@@ -69,6 +71,7 @@ class BackgroundWork:
         await self._database.disconnect()
 
     async def _cancel(self) -> None:
+        self._loops.close()
         for loop, (task, _) in self._running.copy().items():
             if loop is asyncio.get_running_loop():
                 task.cancel()

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import NamedTuple, Protocol, TypeVar
 
 from recipes._base.callables import ABANDONED
+from recipes._base.failures import error_text, failure_of
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.blocking.threads import OnThread
@@ -192,12 +193,14 @@ class Database(NamedTuple):
             task.cancel(ABANDONED)
         if not task.done():
             raise DatabaseError(f"the database has not responded for {OPERATION_SECONDS_MAX:g} s")
-        error = task.exception()
+        error = failure_of(task)
         if error is None:
+            task.result()  # It raises if the end of the event loop has cancelled the task.
             return results[0]
         if isinstance(error, DatabaseError):
             raise error
-        first_line = str(error).strip().partition("\n")[0]  # the rest may repeat the statement and its parameters
+        # The other lines may repeat the statement and its parameters.
+        first_line = error_text(error).strip().partition("\n")[0]
         raise DatabaseError(f"{type(error).__name__}: {first_line}") from error
 
     async def disconnect(self) -> None:
@@ -232,4 +235,4 @@ def is_missing_table(error: BaseException | None) -> bool:
     if error is None:
         return False
     codes = (getattr(error, "sqlstate", None), getattr(error, "pgcode", None), *error.args[:1])
-    return any(code in MISSING_TABLE_CODES for code in codes) or str(error).startswith("no such table")
+    return any(code in MISSING_TABLE_CODES for code in codes) or error_text(error).startswith("no such table")

@@ -20,6 +20,7 @@ from functools import partial
 from sqlalchemy import Engine
 
 from recipes._base.callables import check_plain, function_name
+from recipes._base.failures import error_text
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.cross_thread import post_unless_closed
@@ -131,7 +132,7 @@ class EngineFunction:
             if self._latest is not None:
                 logger.debug("%s raised %s, so its last engine applies", self.name, type(error).__name__)
                 return self._latest
-            first_line = str(error).strip().partition("\n")[0]
+            first_line = error_text(error).strip().partition("\n")[0]
             raise NoEngineError(
                 f"the engine function {self.name} raised {type(error).__name__} ({first_line})",
                 "call the outbox or inbox, and start the service, where the function works, which for Flask is inside "

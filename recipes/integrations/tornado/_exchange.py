@@ -26,6 +26,7 @@ from tornado.netutil import Resolver
 from tornado.simple_httpclient import SimpleAsyncHTTPClient, _HTTPConnection
 from tornado.tcpclient import TCPClient
 
+from recipes._base.failures import is_interruption
 from recipes._base.instruments import tracer
 from recipes._core.telemetry import inject_context
 from recipes.discovery.routing.failures import Failure
@@ -130,6 +131,12 @@ class Exchange:
         except Exception:
             self.callers_failure = Failure.UPLOAD_FAILED
             raise
+        except BaseException as error:
+            if is_interruption(error):
+                raise
+            # Tornado handles only an Exception. With any other, the call would wait until its timeout.
+            self.callers_failure = Failure.UPLOAD_FAILED
+            raise RuntimeError(f"the body producer raised {type(error).__name__}") from error
         self.phase = Phase.CONNECTED
 
     def _deliver(self, callback: Callable[[Any], object], part: object) -> Awaitable[None] | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import NamedTuple
 
-from recipes._core.handlers.redelivery import describe_error
+from recipes._base.failures import describe_error
 from recipes._core.handlers.tracebacks import format_traceback
 
 ERROR_CHARS_MAX = 200

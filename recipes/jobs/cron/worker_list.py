@@ -32,6 +32,7 @@ from recipes._base.loggers import get_logger
 from recipes._core.handlers.host import Host
 from recipes._core.handlers.redelivery import is_store_full
 from recipes._core.leases.session_source import SessionSource
+from recipes._core.loop_monitor import LoopMonitor
 from recipes.client.client import Client
 from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Attempts, Session
@@ -65,6 +66,7 @@ class WorkerList:
         changed: Set when the worker's rank changes. The worker clears it.
         is_listed: Whether the worker has an entry and knows its predecessors.
         updated: Notified when ``rank`` or ``is_listed`` may have changed.
+        loops: Starts :meth:`stay_listed` if that runs in the background.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class WorkerList:
         self.changed = asyncio.Event()
         self.is_listed = False
         self.updated = Condition()
+        self.loops = LoopMonitor(client, what)
         self._client = client
         self._what = what
         self._fields = fields

@@ -131,19 +131,20 @@ class HandlerWorker(Worker):
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = start_detached(work, name="recipes-cron-worker")
+    def _keep(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
     def _join(self) -> None:
         if self._listed is None:
-            self._listed = self._start(self._list.stay_listed())
+            task = self._list.loops.start(self._list.stay_listed(), "lists this worker", name="recipes-cron-worker")
+            self._listed = self._keep(task)
 
     def leave(self) -> None:
         """Leave the list in the background. Idempotent."""
         if self._listed is not None:
+            self._list.loops.close()
             self._listed.cancel()
             self._listed = None
 
@@ -160,7 +161,7 @@ class HandlerWorker(Worker):
 
     def stepped_in(self) -> None:
         if self._list.rank > 0:
-            self._start(self._list.evict_unresponsive())
+            self._keep(start_detached(self._list.evict_unresponsive(), name="recipes-cron-worker"))
 
     def try_reserve_slot(self, suspicion: Suspicion) -> bool:
         self._suspicion = suspicion

@@ -24,9 +24,10 @@ from datetime import timedelta
 from types import TracebackType
 
 from recipes._base.arguments import default_owner, plain_name
+from recipes._base.failures import describe_error
 from recipes._base.lifecycle import undone_by
 from recipes._base.loggers import get_logger
-from recipes._core.handlers.redelivery import SHORT_ERROR_CHARS, describe_error, fits
+from recipes._core.handlers.redelivery import SHORT_ERROR_CHARS, fits
 from recipes._core.leases.expiry import Expiry
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client

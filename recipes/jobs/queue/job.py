@@ -30,12 +30,12 @@ from kvserver.errors import DuplicateKeyError
 from kvserver.proto.rpc_pb2 import Compare as CompareMessage
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes._base.arguments import duration
+from recipes._base.failures import describe_error
 from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
 from recipes._core.handlers.crash_isolation import Suspicion
 from recipes._core.handlers.redelivery import (
     SHORT_ERROR_CHARS,
-    describe_error,
     fits,
     is_store_full,
     is_too_large,

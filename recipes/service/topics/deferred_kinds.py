@@ -17,8 +17,8 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import for_recipe, get_logger
+from recipes._core.loop_monitor import LoopMonitor
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
@@ -73,6 +73,7 @@ class DeferredKinds:
         self._kept_until: dict[str, float] = {}
         """By kind, when its messages are no longer deferred. That is infinity while a member declares it."""
         self._task: asyncio.Task[None] | None = None
+        self._loops = LoopMonitor(client, group.subject)
 
     def is_kept(self, kind: str) -> bool:
         """Return whether the messages of a kind are deferred even if no live member declares it."""
@@ -85,11 +86,14 @@ class DeferredKinds:
         if not self.is_kept(kind):
             self._kept_until[kind] = math.inf
         if self._task is None or self._task.done():
-            self._task = start_detached(self._watch(), name=f"recipes-kinds {self._group.subject}")
+            self._task = self._loops.start(
+                self._watch(), "hands over deferred messages", name=f"recipes-kinds {self._group.subject}"
+            )
 
     async def close(self) -> None:
         """Leave the messages to the next owners of their shards."""
         self._problem.discard()
+        self._loops.close()
         self._warn_about_released(self._shards.values())
         if self._task is not None:
             self._task.cancel()
