@@ -4,7 +4,8 @@ import os
 
 from flask import Flask
 
-from recipes.sync import AcquireTimeoutError, AcquireUnavailableError, HeldLock, Put, Service
+from recipes.errors import RecipeError, http_status
+from recipes.sync import HeldLock, Put, Service
 
 PORT = int(os.environ.get("PORT", 8000))
 
@@ -24,9 +25,11 @@ def buy(held: HeldLock, article: str) -> tuple[str, int]:
     return (f"{left - 1} left", 200) if sold else ("try again", 503)
 
 
-@app.errorhandler(AcquireTimeoutError)
-def busy(error: AcquireTimeoutError) -> tuple[str, int]:
-    return "try again", 503 if isinstance(error, AcquireUnavailableError) else 409
+@app.errorhandler(RecipeError)
+def retry_later(error: RecipeError) -> tuple[str, int]:
+    if (status := http_status(error)) is None:
+        raise error
+    return "try again", status
 
 
 if __name__ == "__main__":

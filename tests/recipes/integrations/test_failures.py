@@ -22,6 +22,7 @@ import trustme
 from recipes import Ejection, Instance, RoundRobin, sync
 from recipes.discovery.routing.failures import Failure, Retried, Sent
 from recipes.discovery.routing.http_call import connect_failure
+from recipes.errors import http_status
 from tests.docs.pages import REFERENCE
 from tests.recipes.integrations.backends import LIBRARIES, Backend, Caller, calling
 from tests.recipes.integrations.conftest import register
@@ -315,6 +316,7 @@ def test_http_clients_retry_and_eject_instances_as_documented_for_each_kind_of_f
             assert outcome == (503, first.address)
         elif not is_retried:
             assert isinstance(outcome, BaseException)
+            assert http_status(outcome) == (503 if failure.counts else None)
         elif not any(option.endswith("timeout") for option in plan.options):
             assert outcome == (200, second.address)
 
