@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from recipes._core.leases.observed_lease import ObservedLease
@@ -68,19 +67,6 @@ def reader_record(
 def keys_read_by(config: HotConfig[Any]) -> list[str]:
     """Return the keys of a configuration's bases, and its own."""
     return [layer.key for layer in config._layers]
-
-
-@contextmanager
-def without_cache_files(resources: Iterable[object]) -> Iterator[None]:
-    """Keep the configurations among a service's resources from reading or writing their cache files."""
-    caches = [(one, one._cache) for one in resources if isinstance(one, HotConfig)]
-    for config, _ in caches:
-        config._cache = None
-    try:
-        yield
-    finally:
-        for config, cache in caches:
-            config._cache = cache
 
 
 async def load_once(config: HotConfig[Any]) -> None:

@@ -22,13 +22,14 @@ CLIENT_ATTRIBUTES = {"_core", "_problems"}
 """Every package may read these."""
 
 READERS = {
+    "_cache": {"service"},  # of a configuration or a discovery view
     "_format": {"ctl"},  # of a configuration store
     "_full_key": {"locks"},  # of a leased key, such as a contender
     "_is_acknowledged": {"integrations"},  # of a job or a delivery, for the inbox
     "_return_signal": {"integrations", "pubsub"},  # of a job or a delivery, for the inbox and for a batch
     "_runtime": {"ctl", "integrations", "testing"},  # of a service
     "_store": {"integrations", "service"},  # of a queue
-    "_tags": {"ctl"},  # of a discovery view
+    "_tags": {"ctl", "testing"},  # of a discovery view
     "_views": {"ctl"},  # of a service
 }
 """The other packages that may read an attribute. Its underscore only hides it from applications."""

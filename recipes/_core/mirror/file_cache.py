@@ -52,9 +52,13 @@ class FileCache:
         path: The file. Its directory is created if missing.
         name: The mirrored absolute key or prefix. A file written for another name is ignored.
         recipe: The recipe whose logger gets the records.
+
+    Attributes:
+        is_ignored: Set it to keep the file from being read or written.
     """
 
     def __init__(self, path: str | Path, name: bytes, *, recipe: str = "") -> None:
+        self.is_ignored = False
         self._logger = for_recipe(logger, recipe)
         self._path = Path(path)
         self._name = to_text(name)
@@ -69,6 +73,8 @@ class FileCache:
 
     def load(self) -> Snapshot | None:
         """Return the cached snapshot, or None if the file is missing or unusable."""
+        if self.is_ignored:
+            return None
         try:
             record = json.loads(self._path.read_bytes())
             if not self._accepts(str(record["name"])):
@@ -92,6 +98,8 @@ class FileCache:
 
     def save(self, state: Mapping[bytes, kv_pb2.KeyValue]) -> None:
         """Schedule a write of the state."""
+        if self.is_ignored:
+            return
         self._waiting = dict(state)
         if self._task is None or self._task.done():
             self._task = start_detached(self._write_waiting())

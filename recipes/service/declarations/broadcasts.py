@@ -70,11 +70,11 @@ def _gap_handler(
     """Return ``on_gap`` as a function that runs as handlers do."""
     if on_gap is None:
         return _ignore_gap
-    takes_gap = _takes_gap(check_function("on_gap", on_gap))
+    has_parameter = takes_gap(check_function("on_gap", on_gap))
 
     # A handler needs a signature, which built-in methods such as dict.clear lack.
     def call_on_gap(gap: Resync) -> object:
-        return on_gap(gap) if takes_gap else on_gap()
+        return on_gap(gap) if has_parameter else on_gap()
 
     async def await_on_gap(gap: Resync) -> None:
         await perform(call_on_gap, gap)
@@ -91,7 +91,7 @@ async def _ignore_gap(gap: Resync) -> None:
     """Without ``on_gap``, a gap is only logged."""
 
 
-def _takes_gap(function: Callable[..., object]) -> bool:
+def takes_gap(function: Callable[..., object]) -> bool:
     """Return whether a function accepts an argument."""
     try:
         signature = inspect.signature(function)

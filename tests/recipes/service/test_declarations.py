@@ -177,3 +177,30 @@ def test_forgotten_await_warning_names_the_task_and_the_method(method, args):
     task = Service("orders").task(name="orders.pay")(lambda order_id=0: None)
     with pytest.warns(RuntimeWarning, match=f"coroutine 'orders.pay.{method}' was never awaited"):
         getattr(task, method)(*args)
+
+
+@pytest.mark.parametrize("broadcast", [False, True])
+def test_subscribing_one_function_twice_recommends_a_subscription_for_each_connection(broadcast):
+    svc = Service("front")
+
+    def connect():
+        @svc.subscribe("parcels", broadcast=broadcast)
+        async def push(text: str): ...
+
+    connect()
+    with pytest.raises(ValueError, match=r"Topic\(svc.client, NAME\).subscribe\(\).*ServiceWebSocket.listen"):
+        connect()
+
+
+def test_subscribing_two_functions_to_one_group_recommends_only_another_group():
+    svc = Service("front")
+    svc.subscribe("events")(pay)
+    with pytest.raises(ValueError, match="another group=") as raised:
+        svc.subscribe("events")(only_delivery)
+    assert "ServiceWebSocket" not in str(raised.value)
+
+
+@pytest.mark.parametrize("limit", ["keep_messages", "keep_seconds", "keep_bytes"])
+def test_read_only_topic_cannot_declare_limits(limit):
+    with pytest.raises(TypeError, match="declare them in the service that publishes"):
+        Service("front").topic("events", read_only=True, **{limit: 100_000})

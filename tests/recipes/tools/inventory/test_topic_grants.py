@@ -139,3 +139,22 @@ async def test_limits_that_a_subscriber_may_not_enforce_are_a_problem_until_it_m
                     svc.name, needed.access, needed.key, range_end=needed.range_end or None
                 )
             await eventually(is_trimmed)
+
+
+@pytest.mark.parametrize(("name", "prefix"), [("room.", True), ("room.1", False)])
+async def test_read_only_role_can_follow_its_topics_and_nothing_else(service_of, caplog, name, prefix):
+    svc, root = await service_of(f"viewer-{prefix}")
+    svc.topic(name, prefix=prefix, read_only=True)
+    async with root:
+        await grant(root, svc)
+        offset = await Topic(root, "room.1").publish("stored")
+        async with svc:
+            async with Topic(svc.client, "room.1").subscribe(after=offset - 1) as subscriber:
+                assert (await subscriber.next(60)).text == "stored"
+                await Topic(root, "room.1").publish("new")
+                assert (await subscriber.next(60)).text == "new"
+            assert "denied" not in caplog.text
+            with pytest.raises(ClientError, match="permission denied"):
+                await svc.publish("room.1", "hi")
+            with pytest.raises(ClientError, match="permission denied"):
+                await Topic(svc.client, "rooms").subscribe(replay=True).next(60)

@@ -377,6 +377,21 @@ async def test_unreachable_cluster_fails_the_plan(site, monkeypatch):
 
 
 @pytest.mark.processes
+async def test_plan_finds_that_a_role_cannot_read_a_read_only_topic(cluster):  # noqa: F811
+    await asyncio.to_thread(cluster.run, "role add viewer")
+    await asyncio.to_thread(cluster.add_user, "viewer")
+    async with Client(cluster.endpoint, user="root", password="pw", namespace="rooms/", timeout=60) as kv:
+        root = Site(kv, cluster.endpoint, is_blocking=False, flags=("--user=root:pw",))
+        site = Site(kv, cluster.endpoint, is_blocking=False, flags=("--user=viewer:pw",))
+        svc = Service("viewer", endpoints=cluster.endpoint, namespace="rooms/")
+        svc.topic("room.", prefix=True, read_only=True)
+        finding = (await site.plan(svc, code=7))["permission_missing"]
+        assert "listen prefix room." in finding["effect"]
+        await root.follow(finding)
+        assert await site.plan(svc, code=0) == {}
+
+
+@pytest.mark.processes
 async def test_plan_works_with_the_role_and_finds_what_it_lacks(cluster, caplog):  # noqa: F811
     await asyncio.to_thread(cluster.run, "role add shop")
     await asyncio.to_thread(cluster.add_user, "shop")
