@@ -1,0 +1,120 @@
+"""The guide's Tornado room in a real browser, on three members with TLS and a role from ``grant-service``."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from recipes.errors import ClientError, is_outage
+from recipes.sync import Client, Topic
+from tests.cluster.secured import SecuredCluster
+from tests.docs import tornado_room
+from tests.recipes.tools.console.browser import start
+from tests.support.processes import free_port
+from tests.support.waiting import SECONDS_MAX, until
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+MESSAGES_PER_STEP = 12
+"""Few enough for the room to retain all messages of the test."""
+
+
+@contextmanager
+def application(directory: Path, environment: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
+    with (directory / "chat.log").open("a") as log:
+        process = subprocess.Popen([sys.executable, "chat.py"], cwd=directory, env=environment, stderr=log)
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+def publish(root: Client, text: str) -> None:
+    """Publish until the cluster acknowledges the message. Its id keeps a retry from storing it twice."""
+
+    def is_acknowledged() -> bool:
+        try:
+            Topic(root, "room.lobby").publish({"text": text}, id=text)
+        except ClientError as error:
+            if not is_outage(error):
+                raise
+            return False
+        return True
+
+    until(is_acknowledged)
+
+
+def test_browser_gets_every_acknowledged_message_once_across_restarts_and_lost_members(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port = free_port()
+    (tmp_path / "chat.py").write_text(tornado_room.program(port))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    acknowledged: list[str] = []
+
+    with SecuredCluster(tmp_path) as cluster, cluster.root() as root, start() as browser, ExitStack() as stack:
+        environment = os.environ | cluster.add_service("chat", "chat:svc")
+        driver = browser.driver
+
+        def shown() -> list[str]:
+            return driver.execute_script("return document.body.innerText").split()
+
+        @contextmanager
+        def publishing() -> Iterator[None]:
+            """Publish before, during and after the block."""
+            has_begun = threading.Event()
+
+            def publish_some() -> None:
+                for _ in range(MESSAGES_PER_STEP // 2):
+                    publish(root, text := f"m{len(acknowledged)}")
+                    acknowledged.append(text)
+                    has_begun.set()
+
+            with ThreadPoolExecutor(1) as pool:
+                concurrent = pool.submit(publish_some)
+                assert has_begun.wait(SECONDS_MAX)
+                yield
+                concurrent.result()
+            publish_some()
+
+        def expect_all() -> None:
+            until(lambda: acknowledged[-1] in shown(), lambda: (tmp_path / "chat.log").read_text())
+            assert shown() == ["Chat", *acknowledged]
+
+        process = stack.enter_context(application(tmp_path, environment))
+        until(lambda: root.range("services/chat/", prefix=True), lambda: (tmp_path / "chat.log").read_text())
+        driver.get(f"http://127.0.0.1:{port}/")
+        with publishing():
+            driver.execute_cdp_cmd("Runtime.evaluate", {"expression": tornado_room.script()})
+        expect_all()
+
+        for stop in (subprocess.Popen.terminate, subprocess.Popen.kill):
+            with publishing():
+                stop(process)
+                process.wait(SECONDS_MAX)
+            process = stack.enter_context(application(tmp_path, environment))
+            expect_all()
+
+        # One of the members is the leader, and one has the application's watch.
+        for member in cluster:
+            with publishing():
+                member.kill()
+            expect_all()
+            member.start()
+
+        driver.execute_script("socket.send('hi')")
+        acknowledged.append("hi")
+        expect_all()
+
+    log = (tmp_path / "chat.log").read_text()
+    assert "denied" not in log
+    assert "Traceback" not in log
