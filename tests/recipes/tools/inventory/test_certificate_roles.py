@@ -141,9 +141,9 @@ async def test_older_role_starts_without_a_warning_if_nothing_is_rejected(secure
 # The plan
 
 
-async def plan(account: Account, *flags: str, code: int) -> dict[str, Any]:
+async def plan(account: Account, *flags: str, code: int, name: str = "shop") -> dict[str, Any]:
     global planned
-    planned = Service("shop", namespace=account.namespace)
+    planned = Service(name, namespace=account.namespace)
     planned.config(SETTINGS, Settings, default=Settings())
     return json.loads(await account.kvctl("plan", "--strict", f"{__name__}:planned", "-w", "json", *flags, code=code))
 
@@ -180,6 +180,23 @@ async def test_strict_plan_passes_with_the_certificate_of_a_pipeline_that_has_no
     assert f"kvctl role grant-service {pipeline.name} " in reason
 
     (finding,) = (await plan(pipeline, f"--user={pipeline.name}:pw", code=7))["findings"]
+    assert finding["kind"] == "permission_missing"
+
+
+@pytest.mark.parametrize(
+    "managing", [RecipeUse("service", "shop"), RecipeUse("write", "services")], ids=["recipe", "prefix"]
+)
+async def test_strict_plan_passes_with_the_certificate_of_a_pipeline_that_may_drain_instances(secured, managing):
+    pipeline = await secured.add_user("pipeline")
+    await secured.grant(pipeline, [managing, RecipeUse("read", SETTINGS)])
+    reason = unchecked(await plan(pipeline, code=0))["the service's permissions"]
+    assert f"user {pipeline.name!r} has no role of this service" in reason
+
+
+async def test_plan_checks_a_certificate_whose_role_has_the_name_of_the_service(secured):
+    shop = await secured.add_user("shop")
+    await secured.grant(shop, [RecipeUse("service", shop.name)])
+    (finding,) = (await plan(shop, code=7, name=shop.name))["findings"]
     assert finding["kind"] == "permission_missing"
 
 
