@@ -125,3 +125,8 @@ class Held:
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._what}, fencing_token={self.fencing_token}, lost={self.lost.is_set()})"
+
+
+def held_until(held: Held) -> float:
+    """Return the earliest time at which another process may get a resource that is in use. Safe on any thread."""
+    return held._detector.exclusive_until()

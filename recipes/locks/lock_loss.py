@@ -13,16 +13,18 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
+from math import inf
 from typing import Literal, Protocol, TypeAlias
 
 from recipes._core.blocking.owner import caller, is_running
+from recipes._core.leases.session_share import lease_of
 from recipes.client.event_loops.background import is_background_loop
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.client.event_loops.rights import add_right, rights
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import LostEvent, Session
-from recipes.client.session_internals import add_unchecked_listener
+from recipes.client.session_internals import add_unchecked_listener, keys_last_until
 from recipes.errors import SessionLostError
 
 OnLost: TypeAlias = Literal["cancel", "event"]
@@ -94,6 +96,10 @@ class LossDetector:
         else:  # The main thread runs the exit hooks, so a loop that is still running has another thread.
             is_in_use = self._loop is not None and self._loop.is_running()
         return self._key._full_key if is_in_use else None
+
+    def exclusive_until(self) -> float:
+        """See :class:`recipes.client.event_loops.rights.Right`."""
+        return -inf if self._key.deleted else keys_last_until(lease_of(self._session))
 
     def is_lost(self) -> bool:
         """Return whether the key is gone or the session has ended."""

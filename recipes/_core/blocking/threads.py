@@ -26,7 +26,7 @@ from recipes.client.event_loops.thread_pool import ThreadPool, handler_threads
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.session import LostEvent, Session
-from recipes.client.session_internals import keep_key
+from recipes.client.session_internals import keep_key, keys_last_until
 
 logger = get_logger("recipes.sync.bridge")
 
@@ -79,9 +79,13 @@ class _AbandonedRight:
 
     call: ThreadCall[Any]
     key: bytes
+    lease: Session
 
     def key_in_use(self) -> bytes | None:
         return None if self.call._is_done else self.key
+
+    def exclusive_until(self) -> float:
+        return keys_last_until(self.lease)
 
 
 class ThreadCall(Generic[T]):
@@ -143,10 +147,11 @@ class ThreadCall(Generic[T]):
         self._rights: list[_AbandonedRight] = []  # The thread refers to this call, and so keeps them alive.
         for held in holds:
             if not self._is_done and not held.lost.is_set():
-                right = _AbandonedRight(self, held.session.client.namespace + to_bytes(held.key))
+                key = held.session.client.namespace + to_bytes(held.key)
+                right = _AbandonedRight(self, key, lease_of(held.session))
                 self._rights.append(right)
                 add_right(right)
-                keep_key(lease_of(held.session), right.key)
+                keep_key(right.lease, right.key)
 
     def discard(self) -> None:
         """Give up the outcome, which may be still to come. A failure is only logged."""

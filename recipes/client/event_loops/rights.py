@@ -7,6 +7,7 @@ stop a daemon thread, which runs until the last exit hook has returned. Nor can 
 
 from __future__ import annotations
 
+from math import inf
 from typing import Protocol
 from weakref import ref
 
@@ -18,6 +19,9 @@ class Right(Protocol):
 
     def key_in_use(self) -> bytes | None:
         """Return its absolute key if a thread other than the main one may still work under it. Safe on any thread."""
+
+    def exclusive_until(self) -> float:
+        """Return the earliest time at which another process may get it, on the lease clock. Safe on any thread."""
 
 
 rights: set[ref[Right]] = set()
@@ -37,3 +41,10 @@ def keys_in_use() -> set[bytes]:
     """Return the absolute keys of the rights under which a thread other than the main one may still work."""
     alive = (reference() for reference in rights.copy())
     return {key for right in alive if right is not None and (key := right.key_in_use()) is not None}
+
+
+def earliest_expiry() -> float:
+    """Return when the first right that is in use may pass to another process, or infinity if none is in use."""
+    alive = (reference() for reference in rights.copy())
+    in_use = (right for right in alive if right is not None and right.key_in_use() is not None)
+    return min((right.exclusive_until() for right in in_use), default=inf)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from textwrap import dedent
 
 import pytest
 
 from recipes.sync import Client, Lock
 from tests.support.platforms import needs_fork, needs_signals
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
 
@@ -69,7 +71,7 @@ def reject(count=1):
 
 @pytest.fixture
 def command(endpoint: str, namespace: str):
-    return lambda body: [sys.executable, "-c", PROGRAM + dedent(body), endpoint, namespace]
+    return lambda body, first="": [sys.executable, "-c", first + PROGRAM + dedent(body), endpoint, namespace]
 
 
 def output_of(command: list[str]) -> list[str]:
@@ -192,6 +194,125 @@ def test_wait_for_a_listener_that_hangs_is_limited(command) -> None:
         exit_wait.WAIT_SECONDS_MAX = 0.01
     """
     assert output_of(command(program)) == []
+
+
+@pytest.mark.parametrize("freezes_first", [False, True], ids=["after the import", "before the import"])
+def test_wait_for_a_listener_that_hangs_is_limited_under_a_frozen_clock(command, freezes_first: bool) -> None:
+    freeze = "import freezegun; freezegun.freeze_time('2030-01-01').start()\n"
+    program = """
+        open_settings()
+        settings.on_invalid(hang)
+        reject()
+        is_running.wait()
+        exit_wait.WAIT_SECONDS_MAX = 0.01
+    """
+    first, last = (freeze, "") if freezes_first else ("", freeze)
+    assert output_of(command(dedent(program) + last, first=first)) == []
+
+
+HOLDER = """
+from recipes.client.session import TTL_SECONDS_MIN as ttl
+
+open_settings()
+settings.on_invalid(hang)
+reject()
+is_running.wait()
+is_working = threading.Event()
+
+def work(*_):
+    while True:
+        is_working.set()
+        say(time.time())
+        time.sleep(0.01)
+
+def start(function, *args):
+    threading.Thread(target=function, args=args, daemon=True).start()
+    is_working.wait()
+
+def work_under(lock):
+    with lock:
+        work()
+"""
+
+ABANDON = """
+svc = Service("shop", endpoints=sys.argv[1], namespace=sys.argv[2], ttl=ttl, drain=0)
+
+@svc.leader("x")
+def lead(leadership: Leadership):
+    work()
+
+with svc:
+    is_working.wait()
+"""
+
+HOLDERS = {
+    "lock": ("x/", "start(work_under, Lock(kv, 'x', ttl=ttl))"),
+    "lock of a closed client": ("x/", "start(work_under, Lock(kv, 'x', ttl=ttl)); kv.close()"),
+    "leader": ("x/", "start(Election(kv, 'x', ttl=ttl).run, work)"),
+    "job": ("queues/x/claims/", "Queue(kv, 'x').put('1'); start(lambda: Queue(kv, 'x').run(work, ttl=ttl))"),
+    "shard": (
+        "partitions/x@readers/",
+        "Topic(kv, 'x').publish('1'); start(Topic(kv, 'x').consume('readers', shards=1, ttl=ttl).run, work)",
+    ),
+    "abandoned leader": ("leaders/shop/x/", ABANDON),
+}
+"""By kind: the prefix of the key that gives the right, and a program that ends while a thread works under it."""
+
+
+@pytest.mark.parametrize(("prefix", "holder"), HOLDERS.values(), ids=HOLDERS)
+def test_wait_ends_before_a_right_with_the_shortest_ttl_passes_on(command, client: Client, prefix, holder) -> None:
+    """No other process can get the right while its key exists, so the last work must precede the key's deletion."""
+    with ThreadPoolExecutor() as pool:
+        output = pool.submit(output_of, command(HOLDER + holder))
+        until(lambda: output.done() or leased_keys(client, prefix))
+        assert leased_keys(client, prefix), output.result()
+        until(lambda: not leased_keys(client, prefix))
+        passed_on_at = time.time()
+        # The last line may be incomplete, which only makes its number smaller.
+        assert max(map(float, output.result())) < passed_on_at
+
+
+def leased_keys(client: Client, prefix: str) -> list[str]:
+    return [item.key for item in client.range(prefix, prefix=True) if item.lease_id]
+
+
+@pytest.mark.parametrize(
+    "loss",
+    ["session.close()", "kv.delete('x/', prefix=True); until(lambda: lock.held.lost.is_set())"],
+    ids=["closed session", "deleted key"],
+)
+def test_exit_does_not_wait_while_a_thread_works_under_a_lock_that_has_passed_on(command, loss: str) -> None:
+    program = "session = Session(kv, ttl=600).open(); start(work_under, lock := Lock(kv, 'x', session=session)); "
+    assert output_of(command(HOLDER + program + loss))
+
+
+@pytest.mark.parametrize(
+    "holder",
+    [
+        "threading.Thread(target=lambda: (Lock(kv, 'x', ttl=600).acquire(), work()), daemon=True).start()",
+        ABANDON,
+    ],
+    ids=["lock", "abandoned leader"],
+)
+def test_exit_waits_while_the_rights_in_use_are_far_from_expiring(command, holder: str) -> None:
+    before = """
+        open_settings()
+        ttl = 600
+        is_working = threading.Event()
+        unused = Lock(kv, "main thread", ttl=2).acquire()
+        exit_wait.EXPIRY_MARGIN_SECONDS = 2
+
+        def work():
+            is_working.set()
+            threading.Event().wait()
+    """
+    after = """
+        is_working.wait()
+        settings.on_invalid(lambda error: run_into_the_wait("the listener"))
+        reject()
+        is_running.wait()
+    """
+    assert output_of(command(dedent(before) + holder + dedent(after))) == ["the listener returned"]
 
 
 @needs_signals
