@@ -1,4 +1,4 @@
-"""The clock for leases and for estimates of another machine's time, which must keep counting during system sleep."""
+"""Monotonic clocks that keep counting in tests that freeze time, even if the freeze precedes this module's import."""
 
 from __future__ import annotations
 
@@ -7,17 +7,19 @@ from collections.abc import Callable
 from functools import partial
 
 
-def _select() -> Callable[[], float]:
-    # time.monotonic() stops during sleep on Linux and macOS. Linux has CLOCK_BOOTTIME for that. On macOS both other
-    # clocks count sleep, but CLOCK_MONOTONIC can step back. Windows has none of them, and its clock counts sleep.
-    for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC_RAW", "CLOCK_MONOTONIC"):
+def _select(*names: str) -> Callable[[], float]:
+    """Return the first of these clocks that the platform has."""
+    for name in names:
         if hasattr(time, name):
             return partial(time.clock_gettime, getattr(time, name))
+    # Windows has none of them. freezegun replaces references to a clock function, but not a partial.
     return partial(time.monotonic)
 
 
-continuous_time = _select()
-"""Monotonic seconds that include the time for which the machine was asleep.
+# time.monotonic() stops during sleep on Linux and macOS. Linux has CLOCK_BOOTTIME for that. On macOS both other
+# clocks count sleep, but CLOCK_MONOTONIC can step back. The clock of Windows counts sleep.
+continuous_time = _select("CLOCK_BOOTTIME", "CLOCK_MONOTONIC_RAW", "CLOCK_MONOTONIC")
+"""Monotonic seconds that include system sleep, for leases and for estimates of another machine's time."""
 
-It also keeps counting in tests that freeze time: freezegun replaces references to a clock function, but not a partial.
-"""
+real_monotonic = _select("CLOCK_UPTIME_RAW", "CLOCK_MONOTONIC")
+"""The clock behind ``time.monotonic``, which is the first of these two on macOS and the second on Linux."""

@@ -9,6 +9,7 @@ import threading
 import time
 from functools import cached_property
 
+from kvserver.system.clock import real_monotonic
 from recipes._base.busy_handlers import BusyHandlers
 from recipes._base.loggers import get_logger
 
@@ -29,8 +30,7 @@ class Resilient(asyncio.BaseEventLoop):
     _csock: socket.SocketType | None
     _ssock: socket.socket | None
 
-    # Bound at import: a test that mocks these for its own code would stall or break every timer, lease renewals too.
-    _monotonic = staticmethod(time.monotonic)
+    # Bound at import, because a test may mock it for its own code.
     _sleep = staticmethod(time.sleep)
 
     @cached_property
@@ -42,7 +42,8 @@ class Resilient(asyncio.BaseEventLoop):
         lock.release()
 
     def time(self) -> float:
-        return self._monotonic()
+        # A test that mocks or freezes `time.monotonic` would otherwise stall every timer, including lease renewals.
+        return real_monotonic()
 
     def run_until_stopped(self) -> None:
         """Like ``run_forever``, but resume after an exception. Clients and leases cannot move to another loop."""

@@ -68,6 +68,8 @@ def reject(count=1):
         settings.wait_refused(refused + 1)
 """
 
+FREEZE = "import freezegun; freezegun.freeze_time('2030-01-01').start()\n"
+
 
 @pytest.fixture
 def command(endpoint: str, namespace: str):
@@ -198,7 +200,6 @@ def test_wait_for_a_listener_that_hangs_is_limited(command) -> None:
 
 @pytest.mark.parametrize("freezes_first", [False, True], ids=["after the import", "before the import"])
 def test_wait_for_a_listener_that_hangs_is_limited_under_a_frozen_clock(command, freezes_first: bool) -> None:
-    freeze = "import freezegun; freezegun.freeze_time('2030-01-01').start()\n"
     program = """
         open_settings()
         settings.on_invalid(hang)
@@ -206,7 +207,7 @@ def test_wait_for_a_listener_that_hangs_is_limited_under_a_frozen_clock(command,
         is_running.wait()
         exit_wait.WAIT_SECONDS_MAX = 0.01
     """
-    first, last = (freeze, "") if freezes_first else ("", freeze)
+    first, last = (FREEZE, "") if freezes_first else ("", FREEZE)
     assert output_of(command(dedent(program) + last, first=first)) == []
 
 
@@ -259,11 +260,16 @@ HOLDERS = {
 """By kind: the prefix of the key that gives the right, and a program that ends while a thread works under it."""
 
 
+def test_service_with_a_stuck_handler_stops_if_the_clock_was_frozen_before_the_import(command) -> None:
+    program = "ttl = 600; is_working = is_running; work = hang" + ABANDON.replace("drain=0", "drain=0.01")
+    assert output_of(command(program, first=FREEZE)) == []
+
+
 @pytest.mark.parametrize(("prefix", "holder"), HOLDERS.values(), ids=HOLDERS)
 def test_wait_ends_before_a_right_with_the_shortest_ttl_passes_on(command, client: Client, prefix, holder) -> None:
     """No other process can get the right while its key exists, so the last work must precede the key's deletion."""
     with ThreadPoolExecutor() as pool:
-        output = pool.submit(output_of, command(HOLDER + holder))
+        output = pool.submit(output_of, command(f"{HOLDER}exit_wait.WAIT_SECONDS_MAX = 2 * ttl\n{holder}"))
         until(lambda: output.done() or leased_keys(client, prefix))
         assert leased_keys(client, prefix), output.result()
         until(lambda: not leased_keys(client, prefix))
