@@ -728,6 +728,7 @@ async def test_start_during_a_known_outage_does_not_wait_for_a_response(scene: S
 async def test_read_notices_a_fork_that_ran_no_hooks(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     mirror = await scene.start()
     monkeypatch.setattr(prefix_mirror, "notice_fork", lambda: simulate_fork(scene.client, monkeypatch, Mirror))
+    monkeypatch.setattr(prefix_mirror, "os", SimpleNamespace(getpid=lambda: -1))
     mirror.check_started()
     assert tasks_in(prefix_mirror.__name__)
 

@@ -1,0 +1,207 @@
+"""An open view that nothing updates warns its reader, and no other view does."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from types import ModuleType
+from typing import Any, NamedTuple
+
+import pytest
+
+import recipes
+from recipes import sync
+from recipes._core.mirror import abandonment
+from tests.support.platforms import needs_fork
+from tests.support.waiting import eventually, until
+
+pytestmark = [
+    pytest.mark.one_server_suffices,
+    pytest.mark.filterwarnings("ignore:This process:DeprecationWarning"),  # Some tests fork with threads deliberately.
+]
+
+ENDED = "its client was closed, or its event loop has ended"
+
+
+@dataclass
+class Settings:
+    size: int = 1
+
+
+class Kind(NamedTuple):
+    """How to create a view with either API, and how to read it."""
+
+    create: Callable[[ModuleType, Any], Any]
+    read: Callable[[Any], object]
+
+
+SETTINGS = Kind(lambda api, kv: api.HotConfig(kv, "c", model=Settings, default=Settings()), lambda view: view.current)
+KINDS = {
+    "settings": SETTINGS,
+    "discovery": Kind(lambda api, kv: api.Registry(kv).discover("web"), lambda view: view.available),
+    "cache": Kind(lambda api, kv: api.Cache(kv, "app"), len),
+    "group": Kind(lambda api, kv: api.Group(kv, "workers").view(), lambda view: view.members),
+}
+each_kind = pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
+
+
+@pytest.fixture(autouse=True)
+def _no_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(abandonment, "GRACE_SECONDS", 0)
+
+
+@pytest.fixture
+def unreachable(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """An endpoint that refuses connections."""
+    monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", 0.01)
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"
+
+
+def causes(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the causes that the warnings about abandoned views have named."""
+    parts = [message.partition(" is read, but no longer updates: ") for message in caplog.messages]
+    return [advice.partition(";")[0] for _, _, advice in parts if advice]
+
+
+def in_child(work: Callable[[], object]) -> str:
+    """Run a function in a forked child, and return the ``repr`` of its result."""
+    reading, writing = os.pipe()
+    if (child := os.fork()) == 0:
+        try:
+            os.write(writing, repr(work()).encode())
+        finally:
+            os._exit(0)
+    os.close(writing)
+    with os.fdopen(reading) as result:
+        os.waitpid(child, 0)
+        return result.read()
+
+
+@each_kind
+def test_view_of_a_closed_client_warns_once(
+    endpoint: str, namespace: str, kind: Kind, caplog: pytest.LogCaptureFixture
+) -> None:
+    kv = sync.Client(endpoint, namespace=namespace)
+    with kind.create(sync, kv) as view:
+        before = kind.read(view)
+        kv.close()
+        assert causes(caplog) == []
+        assert kind.read(view) == kind.read(view) == before
+        assert causes(caplog) == [ENDED]
+
+
+def test_view_warns_if_its_client_closes_before_it_has_reached_the_cluster(
+    unreachable: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    kv = sync.Client(unreachable)
+    with sync.Registry(kv).discover("web", wait=False) as view:
+        kv.close()
+        until(lambda: view.available or causes(caplog))
+    assert causes(caplog) == [ENDED]
+
+
+@each_kind
+def test_view_warns_after_its_event_loop_has_ended(
+    endpoint: str, namespace: str, kind: Kind, caplog: pytest.LogCaptureFixture
+) -> None:
+    service = recipes.Service("shop", endpoints=endpoint, namespace=namespace)
+    view = asyncio.run(kind.create(recipes, service.client).open())
+    kind.read(view)
+    kind.read(view)
+    assert causes(caplog) == [ENDED]
+
+
+@needs_fork
+def test_view_warns_after_its_event_loop_was_closed_without_a_shutdown(
+    endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def work() -> object:  # It runs in a child, because it leaves tasks and a socket behind.
+        loop = asyncio.new_event_loop()
+        view = loop.run_until_complete(SETTINGS.create(recipes, recipes.Client(endpoint, namespace=namespace)).open())
+        while_idle = view.stale_seconds
+        loop.close()
+        return while_idle, view.current.size, view.stale_seconds > 0, causes(caplog)
+
+    assert in_child(work) == repr((0.0, 1, True, [ENDED]))
+
+
+@each_kind
+@needs_fork
+@pytest.mark.asyncio
+async def test_forked_child_warns_unless_it_reads_on_an_event_loop(
+    kv: recipes.Client, kind: Kind, caplog: pytest.LogCaptureFixture
+) -> None:
+    def read() -> list[str]:
+        kind.read(view)
+        kind.read(view)
+        return causes(caplog)
+
+    async def read_on_loop() -> list[str]:
+        return read()
+
+    async with kind.create(recipes, kv) as view:
+        assert in_child(read) == repr(["no event loop uses it in this forked process"])
+        assert in_child(lambda: asyncio.run(read_on_loop())) == "[]"
+        assert read() == []
+
+
+@needs_fork
+def test_blocking_view_does_not_warn_in_an_outage_or_in_a_child_forked_during_one(
+    unreachable: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with sync.Client(unreachable) as kv, sync.Registry(kv).discover("web", wait=False) as view:
+        assert (view.stale_seconds > 0, causes(caplog)) == (True, [])
+        assert in_child(lambda: (view.stale_seconds > 0, causes(caplog))) == "(True, [])"
+
+
+def test_view_does_not_warn_within_the_grace_period(
+    endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(abandonment, "GRACE_SECONDS", 3600)
+    kv = sync.Client(endpoint, namespace=namespace)
+    with SETTINGS.create(sync, kv) as settings:
+        kv.close()
+        assert (settings.current, causes(caplog)) == (Settings(), [])
+
+
+def test_views_of_a_stopped_service_do_not_warn(
+    endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    service = recipes.Service("shop", endpoints=endpoint, namespace=namespace)
+    settings = service.config("c", Settings, default=Settings())
+    web = service.discover("web")
+
+    async def run() -> None:
+        async with service:
+            await eventually(lambda: web.revision)
+
+    asyncio.run(run())
+    assert (settings.current, web.available, causes(caplog)) == (Settings(), (), [])
+
+
+def test_view_that_is_closed_after_its_client_does_not_warn(
+    endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    kv = sync.Client(endpoint, namespace=namespace)
+    with SETTINGS.create(sync, kv) as settings:
+        kv.close()
+    assert (settings.current, causes(caplog)) == (Settings(), [])
+
+
+def test_logging_filter_may_read_the_view_that_warns(
+    endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reads_settings(record: logging.LogRecord) -> bool:
+        return settings.current.size == 1
+
+    kv = sync.Client(endpoint, namespace=namespace)
+    with SETTINGS.create(sync, kv) as settings:
+        kv.close()
+        monkeypatch.setattr(caplog.handler, "filters", [reads_settings])
+        assert (settings.current, causes(caplog)) == (Settings(), [ENDED])
