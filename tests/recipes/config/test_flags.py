@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pickle
 from dataclasses import dataclass, field
+from enum import Enum, IntEnum, StrEnum
+from typing import Any
 from uuid import UUID
 
 import pydantic
@@ -100,3 +102,29 @@ def test_feature_flag_hash_salt_defaults_to_the_field_name_outside_a_config() ->
 def test_invalid_feature_flag_in_a_config_is_rejected_with_its_field_path(fields: str) -> None:
     with pytest.raises(ConfigInvalidError, match=r"group\.a"):
         Binding("c", Model, "json").read({b"": f'{{"group": {{"a": {fields}}}}}'.encode()})
+
+
+Region = Enum("Region", {"EUROPE": "eu"}, type=str)
+
+
+@pytest.mark.parametrize(
+    "member",
+    [
+        Region.EUROPE,
+        StrEnum("Zone", {"A": "a"}).A,
+        Enum("Tier", {"GOLD": 7}, type=int).GOLD,
+        IntEnum("Plan", "PRO").PRO,
+    ],
+)
+@pytest.mark.parametrize("spell", [lambda member: member, lambda member: member.value, str])
+def test_lists_match_an_enum_member(member: Any, spell: Any) -> None:
+    assert Flag(True, 0, allow=[spell(member)]).enabled_for(member)
+    assert not Flag(True, deny=[spell(member)]).enabled_for(member)
+    assert not Flag(True, allow=[member, str(member)], deny=[spell(member)]).enabled_for(member)
+
+
+def test_percentage_still_hashes_the_string_form_of_an_enum_member() -> None:
+    flags = [Flag(True, 50, deny=["other"], salt=str(salt)) for salt in range(30)]
+    outcomes = [flag.enabled_for(Region.EUROPE) for flag in flags]
+    assert outcomes == [flag.enabled_for("Region.EUROPE") for flag in flags]
+    assert outcomes != [flag.enabled_for("eu") for flag in flags]
