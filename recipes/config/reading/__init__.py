@@ -8,7 +8,9 @@
 - ``loader``: parses, merges and validates the chosen versions;
 - ``fallback``: finds a version to start with when the active one is invalid;
 - ``callbacks``: runs the application's change callbacks;
-- ``reload_problems``: describes what keeps a version from loading.
+- ``comparison``: decides whether a callback's value has changed;
+- ``reload_problems``: describes what keeps a version from loading;
+- ``stalled_reloads``: reports a reload that hangs or fails.
 
 Start with ``layer.py``.
 """

@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import math
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Generic, NamedTuple, TypeAlias
 
 from recipes.client.event_loops.background import call_user_code
@@ -60,6 +60,7 @@ class Selection(Generic[Model]):
         loader: Loads a combination of versions.
         applied: The configuration in use, if there is one.
         offers: The versions of each layer, of which there is at least one.
+        validate: Calls a load that may block, as ``validate(loader.load, raws)``.
 
     Attributes:
         choices: The outcome for each layer, once a valid combination is found.
@@ -70,7 +71,9 @@ class Selection(Generic[Model]):
         loader: Loader[Model],
         applied: LoadedConfig[Model] | None,
         offers: Sequence[AsyncGenerator[Candidate, None]],
+        validate: Callable[..., Awaitable[LoadedConfig[Model] | Invalid]] = call_user_code,
     ) -> None:
+        self._validate = validate
         self._loader = loader
         self._applied = applied
         self._offers = offers
@@ -182,7 +185,7 @@ class Selection(Generic[Model]):
         if self._applied is not None and raws == self._applied.raws:
             return self._applied
         loader = self._loader
-        result = await call_user_code(loader.load, raws) if loader.may_block(raws) else loader.load(raws)
+        result = await self._validate(loader.load, raws) if loader.may_block(raws) else loader.load(raws)
         if isinstance(result, Invalid):
             return result
         for layer, candidate in enumerate(candidates):

@@ -1,0 +1,68 @@
+"""Reports the problem ``config_not_applied`` while a reload hangs in the application's code, or keeps failing."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
+
+from recipes._core.problems import ProblemReporter
+from recipes.client.client import Client
+from recipes.client.event_loops.background import call_user_code
+from recipes.client.event_loops.loop_shutdown import start_later
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+HUNG_SECONDS = 10.0
+"""A validation that runs for longer is a problem, since it holds back all later versions. It cannot be cancelled."""
+
+
+class StalledReloads:
+    """The problems of one configuration whose reloads do not finish. A forked child reloads again, so it has none."""
+
+    def __init__(self, client: Client, logger: logging.Logger, key: str) -> None:
+        self._hung = ProblemReporter(client, logger, "config_not_applied", f"configuration {key}")
+        self._failed = ProblemReporter(client, logger, "config_not_applied", f"configuration {key}")
+
+    async def validate(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function that runs the model's validators, and report a problem for as long as it hangs."""
+
+        # The time passes in two halves. A process that was suspended finds only the first timer expired, so it gives
+        # the validator's thread time to finish.
+        def start_second_half() -> None:
+            nonlocal timer
+            timer = start_later(HUNG_SECONDS / 2, self._report_hung)
+
+        timer = start_later(HUNG_SECONDS / 2, start_second_half)
+        try:
+            return await call_user_code(function, *args, **kwargs)
+        except asyncio.CancelledError:
+            self._hung.discard()  # The configuration is closing, which must not be logged as a recovery.
+            raise
+        finally:
+            timer.cancel()
+            self._hung.clear()
+
+    def _report_hung(self) -> None:
+        self._hung.report(
+            f"no new version applies, because a validator has not returned after {HUNG_SECONDS:g} s",
+            "correct the stored version, restart the process, and give the model's validators a timeout",
+        )
+
+    def report_failure(self, error: BaseException) -> None:
+        """Report a reload that raised. Only the first of consecutive failures is logged, with its traceback."""
+        self._failed.report(
+            f"no new version applies, because reloading raised {type(error).__name__}",
+            "see the process's log for the cause; the reload is retried",
+            error=error,
+        )
+
+    def report_recovery(self) -> None:
+        """End the problem of a failed reload."""
+        self._failed.clear()
+
+    def discard(self) -> None:
+        """End the problem of a failed reload silently."""
+        self._failed.discard()
