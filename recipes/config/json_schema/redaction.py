@@ -173,6 +173,20 @@ class Redactor:
                     yield path
 
 
+def without_secrets(text: str, secrets: Iterable[str]) -> str:
+    r"""Return a text without these secrets, and without the password of any URL.
+
+    >>> without_secrets("login with hunter2 failed", ["postgresql://shop:hunter2@db/shop"])
+    'login with <secret> failed'
+    """
+    texts = set(secrets)
+    for secret in list(texts):
+        texts.update(url_passwords(secret))
+        # The traceback of an exception group indents each line of a secret such as a private key.
+        texts.update(line for line in secret.splitlines() if len(line) >= COPY_CHARS_MIN)
+    return _Secrets(None, set(), texts - {""}).scrub(text)
+
+
 class _Secrets:
     """The secrets of one document.
 

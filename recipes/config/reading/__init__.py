@@ -9,6 +9,7 @@
 - ``fallback``: finds a version to start with when the active one is invalid;
 - ``callbacks``: runs the application's change callbacks;
 - ``comparison``: decides whether a callback's value has changed;
+- ``model_secrets``: finds the secrets that must not be logged when a callback fails;
 - ``reload_problems``: describes what keeps a version from loading;
 - ``stalled_reloads``: reports a reload that hangs or fails.
 

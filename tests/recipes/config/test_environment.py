@@ -9,7 +9,7 @@ import pytest
 from pydantic import BaseModel, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
-from recipes import Client, HotConfig
+from recipes import Client, ConfigInvalidError, HotConfig
 from tests.recipes.tools.ctl.admin.test_admin import SECONDS
 from tests.support.waiting import eventually
 
@@ -69,3 +69,39 @@ async def test_no_write_stores_a_value_from_the_environment_or_a_secret_file(
         await config.stage(now, percent=50)
         await config.store.publish(now)
     assert [item.key for item in await kv.range("c", prefix=True) if b"local-" in item.value] == []
+
+
+class Tariffs(BaseSettings):
+    model_config = SettingsConfigDict(env_prefix="TARIFFS_")
+
+    feed_token: SecretStr
+
+
+class StoredTariffs(BaseModel):
+    feed_token: SecretStr
+
+
+@pytest.mark.parametrize(
+    ("kind", "document", "names_environment"),
+    [(Tariffs, "{}", True), (Tariffs, "{", False), (Tariffs, None, False), (StoredTariffs, "{}", False)],
+)
+async def test_start_error_names_the_environment_if_that_may_be_the_cause(
+    kv: Client, kind: Any, document: str | None, names_environment: bool
+) -> None:
+    if document is not None:
+        await kv.put("c", document)
+    with pytest.raises(ConfigInvalidError) as caught:
+        await HotConfig(kv, "c", model=kind).open()
+    advice = " ".join(getattr(caught.value, "__notes__", ()))
+    assert ("environment" in advice) is names_environment
+    assert ("Store a valid one first" in advice) is (document is not None and not names_environment)
+
+
+async def test_setting_the_missing_variable_ends_the_start_error(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    await kv.put("c", "{}")
+    settings = HotConfig(kv, "c", model=Tariffs)
+    with pytest.raises(ConfigInvalidError, match="feed_token"):
+        await settings.open()
+    monkeypatch.setenv("TARIFFS_FEED_TOKEN", "token")
+    async with settings:
+        assert settings.current.feed_token.get_secret_value() == "token"

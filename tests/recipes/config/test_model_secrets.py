@@ -1,0 +1,113 @@
+"""The logged error of a callback has no secrets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, Field, SecretBytes, SecretStr
+from pydantic_settings import BaseSettings, SettingsConfigDict
+
+from recipes import Client, HotConfig
+from recipes.config.reading.model_secrets import secrets_in
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.one_server_suffices
+
+# Each secret contains this text. The callbacks below do not, because a traceback shows their source.
+MARK = "plum"
+
+
+class Database(BaseModel):
+    url: SecretStr = SecretStr("postgresql://shop:plum-cake@db/shop")
+    pin: str = Field("plum-pin", alias="PIN-CODE", json_schema_extra={"writeOnly": True})
+
+
+class Settings(BaseSettings):
+    model_config = SettingsConfigDict(env_prefix="SCRUBBED_")
+
+    size: int = 1
+    token: SecretStr = SecretStr("")
+    password: str = Field("plum-first", json_schema_extra={"writeOnly": True})
+    salt: SecretBytes = SecretBytes(b"plum-salt")
+    private_key: SecretStr = SecretStr("BEGIN KEY\nplum-line\nEND KEY")
+    cache_url: str = "redis://:plum-jam@cache"
+    databases: list[Database] = [Database()]
+
+
+def caused_by(cause: Exception) -> Exception:
+    error = RuntimeError("cannot connect")
+    error.__cause__ = cause
+    return error
+
+
+ERRORS: dict[str, Callable[[Settings], Exception]] = {
+    "environment": lambda new: ValueError(new.token.get_secret_value()),
+    "write_only": lambda new: ValueError(new.password),
+    "alias": lambda new: ValueError(new.databases[0].pin),
+    "bytes": lambda new: ValueError(new.salt.get_secret_value()),
+    "password_of_a_secret_url": lambda new: ValueError(new.databases[0].url.get_secret_value()[18:27]),
+    "plain_url": lambda new: ValueError(new.cache_url),
+    "cause": lambda new: caused_by(KeyError(new.private_key.get_secret_value())),
+    "group": lambda new: ExceptionGroup("failed", [ValueError(new.private_key.get_secret_value())]),
+}
+
+
+def failures(caplog: pytest.LogCaptureFixture) -> list[Any]:
+    return [record for record in caplog.records if record.getMessage().endswith("apply failed")]
+
+
+async def log_failure(kv: Client, create: Callable[[Settings], Exception]) -> None:
+    def apply(old: None, new: Settings) -> None:
+        raise create(new)
+
+    await kv.put("c", {"size": 2})
+    settings = HotConfig(kv, "c", model=Settings)
+    settings.on_change(apply, initial=True)
+    await settings.open()
+    await settings.close()
+
+
+@pytest.mark.parametrize("create", ERRORS.values(), ids=ERRORS)
+@pytest.mark.asyncio
+async def test_error_is_logged_with_its_traceback_but_without_secrets(
+    kv: Client, create: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SCRUBBED_TOKEN", "plum-token")
+    await log_failure(kv, create)
+    (record,) = failures(caplog)
+    assert MARK not in repr(record.exc_info)
+    assert "in apply" in caplog.text
+    assert "<secret>" in caplog.text
+    assert MARK not in caplog.text
+
+
+@pytest.mark.asyncio
+async def test_error_without_a_secret_keeps_its_exception_for_log_handlers(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    error = ValueError("the pool is full")
+    await log_failure(kv, lambda new: error)
+    assert [record.exc_info[1] for record in failures(caplog)] == [error]
+
+
+@pytest.mark.asyncio
+async def test_secret_that_a_failing_callback_last_applied_stays_hidden(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    def apply(old: str, new: str) -> None:
+        raise ValueError(f"cannot change {old} to {new}")
+
+    async with HotConfig(kv, "c", model=Settings, default=Settings()) as settings:
+        settings.on_change("password")(apply)
+        for count in (1, 2):
+            await kv.put("c", {"password": f"plum-{count}"})
+            await eventually(lambda count=count: len(failures(caplog)) == count)
+    assert MARK not in caplog.text
+
+
+def test_secrets_are_found_in_a_set_and_in_a_value_that_contains_itself() -> None:
+    value: dict[str, object] = {"keys": {SecretStr("abc")}}
+    value["self"] = value
+    assert list(secrets_in(value, ())) == ["abc"]
