@@ -28,6 +28,7 @@ class StalledReloads:
 
     async def validate(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function that runs the model's validators, and report a problem for as long as it hangs."""
+        timer: asyncio.TimerHandle
 
         # The time passes in two halves. A process that was suspended finds only the first timer expired, so it gives
         # the validator's thread time to finish.
