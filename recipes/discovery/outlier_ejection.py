@@ -54,11 +54,17 @@ class Ejection:
     def counts(self, error: BaseException) -> bool:
         """Return whether an exception counts as a failure of the instance that was called.
 
+        An exception group, as from an ``asyncio.TaskGroup``, also counts if any exception in it does.
+
         >>> Ejection().counts(ConnectionResetError())
         True
         >>> Ejection(errors=(KeyError,)).counts(ConnectionResetError())
         False
         """
+        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        return self._matches(error) or any(map(self.counts, members))
+
+    def _matches(self, error: BaseException) -> bool:
         if self.is_failure is not None:
             return call_inline(self.is_failure, error)
         if self.errors == _ERRORS:

@@ -111,3 +111,23 @@ def test_custom_ejection_failure_filter_replaces_the_default() -> None:
     strict = Ejection(is_failure=lambda error: "quota" in str(error))
     assert strict.counts(ValueError("quota exceeded"))
     assert not strict.counts(ConnectionResetError())
+
+
+@pytest.mark.parametrize(
+    ("ejection", "failure"),
+    [
+        (Ejection(), ConnectionRefusedError()),
+        (Ejection(errors=(KeyError,)), KeyError()),
+        (Ejection(is_failure=lambda error: isinstance(error, KeyError)), KeyError()),
+    ],
+)
+def test_exception_group_counts_if_any_exception_in_it_does(ejection: Ejection, failure: Exception) -> None:
+    assert ejection.counts(ExceptionGroup("", [ValueError(), failure]))
+    assert ejection.counts(BaseExceptionGroup("", [SystemExit(), ExceptionGroup("", [failure])]))
+    assert not ejection.counts(ExceptionGroup("", [ValueError(), ExceptionGroup("", [_httpx_answer(404)])]))
+
+
+def test_policy_that_names_exception_groups_still_gets_the_group() -> None:
+    group = ExceptionGroup("", [ValueError()])
+    assert Ejection(errors=(ExceptionGroup,)).counts(group)
+    assert Ejection(is_failure=lambda error: error is group).counts(group)
