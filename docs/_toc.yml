@@ -80,6 +80,8 @@ subtrees:
               - file: how-to/shut-down-and-deploy
               - file: how-to/change-a-running-system
               - file: how-to/plan-a-deploy
+              - file: how-to/release-a-canary
+                title: Release a canary
           - file: how-to/trace-and-monitor-services
             title: Traces, metrics and logs
           - file: how-to/run-without-a-server

@@ -112,6 +112,7 @@ def browser() -> Iterator[Browser]:
         ("store is down", "explanation/failures.html"),
         ("restore backup jobs", "how-to/back-up-and-restore.html"),
         ("change event schema", "how-to/change-a-running-system.html"),
+        ("traffic split", "how-to/release-a-canary.html"),
         ("rename subscriber", "how-to/change-a-running-system.html"),
         ("message size", "reference/limits.html"),
         ("encryption at rest", "how-to/secure-a-cluster.html"),

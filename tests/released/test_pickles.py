@@ -30,7 +30,8 @@ DUMP = f"""
 import pickle, sys
 {VALUES}
 connected = ("Delivery", "RegistrationHandle")  # Their objects belong to a running client, and cannot be pickled.
-classes = {{name: getattr(recipes, name) for name in recipes.__all__ if name not in connected}}
+newer = ("VersionSplit",)  # The release does not have these classes.
+classes = {{name: getattr(recipes, name) for name in recipes.__all__ if name not in connected + newer}}
 pickle.dump((values, {{name: one for name, one in classes.items() if isinstance(one, type)}}), sys.stdout.buffer)
 """
 

@@ -13,7 +13,7 @@ import pytest
 import recipes
 from recipes import Client
 
-NO_DURATIONS = {"weight", "percent", "rate", "share_max", "bytes_per_second", "done", "clock"}
+NO_DURATIONS = {"weight", "percent", "rate", "share_max", "shares", "bytes_per_second", "done", "clock"}
 """Parameters whose numbers are something else."""
 
 RESULTS = {"QueueStats", "Registration", "TaskStats"}
