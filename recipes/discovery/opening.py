@@ -24,7 +24,10 @@ class Opening:
         self._loop = loop
         self._open_view = open_view
         self._task: asyncio.Task[None] | None = None
-        post_unless_closed(loop, self._start)
+
+    def start_soon(self) -> None:
+        """Schedule the opening. On another thread's loop, it may have finished before this returns."""
+        post_unless_closed(self._loop, self._start)
 
     def _start(self) -> asyncio.Task[None]:
         if self._task is None:

@@ -319,6 +319,23 @@ async def test_view_that_opens_in_the_background_is_empty_until_then(kv: Client,
     await view.close()
 
 
+async def test_view_that_opens_before_its_creating_thread_continues_counts_as_open(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def post_and_wait(loop: asyncio.AbstractEventLoop, start: Any) -> None:
+        async def run() -> None:
+            await start()
+
+        asyncio.run_coroutine_threadsafe(run(), loop).result(SECONDS_MAX)
+
+    monkeypatch.setattr("recipes.discovery.opening.post_unless_closed", post_and_wait)
+    view = Discovery(client, "web")
+    await asyncio.to_thread(internals.open_soon, view, asyncio.get_running_loop())
+    is_opening = internals.is_opening(view)
+    await view.close()
+    assert not is_opening
+
+
 async def test_rejected_background_open_fails_the_waiters(client: Client, requests: Requests) -> None:
     requests.fail("Range", denied())
     view = Discovery(client, "web")
