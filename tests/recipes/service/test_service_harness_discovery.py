@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from contextlib import ExitStack
 
 import pytest
 from pydantic import BaseModel
 
-from recipes import Service, sync
+from recipes import Discovery, Service, sync
 from recipes.service.internals import views_of
 from recipes.testing import ServiceHarness
 from recipes.testing.plugin import kv_env, kv_service
@@ -22,6 +23,16 @@ class Settings(BaseModel):
     cents: int = 1
 
 
+@pytest.fixture
+def _lagging_views(monkeypatch):
+    """Let a view learn of a change only after the write's response, which is rare on loopback."""
+    changed = Discovery._changed
+    monkeypatch.setattr(
+        Discovery, "_changed", lambda *args: asyncio.get_running_loop().call_later(0.05, changed, *args)
+    )
+
+
+@pytest.mark.usefixtures("_lagging_views")
 def test_every_matching_view_has_the_stand_in_when_add_instance_returns(kv_service):
     svc = sync.Service("shop")
     every = svc.discover("payments")
@@ -38,15 +49,15 @@ def test_every_matching_view_has_the_stand_in_when_add_instance_returns(kv_servi
 
 
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("_lagging_views")
 async def test_add_instance_waits_for_the_view_of_an_http_client(kv_service):
     svc = Service("shop")
     svc.httpx(services=["payments"])
     harness = kv_service(svc)
     async with svc:
         [view] = views_of(svc, "payments")
-        for number in range(1, 20):
-            await harness.aadd_instance("payments", f"127.0.0.1:{number}")
-            assert len(view.instances) == number
+        await harness.aadd_instance("payments", "127.0.0.1:1")
+        assert view.pick().address == "127.0.0.1:1"
 
 
 @pytest.mark.asyncio
