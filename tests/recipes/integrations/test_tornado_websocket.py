@@ -10,6 +10,7 @@ from contextlib import ExitStack, asynccontextmanager
 from typing import Any
 
 import pytest
+import tornado
 from pydantic import BaseModel
 from tornado.httpclient import HTTPClientError
 from tornado.websocket import WebSocketClientConnection, websocket_connect
@@ -58,6 +59,7 @@ async def site_with(on_open: Callable[[Any, str], Awaitable[object]], **methods:
     class Room(ServiceWebSocket):
         async def open(self, room: str) -> None:
             site.sockets.append(self)
+            site.cleanup.callback(self.ws_connection.stream.close)
             await on_open(self, room)
             self.write_message("ready")
 
@@ -265,7 +267,21 @@ async def test_outage_closes_the_socket_with_1013_and_one_warning(kv, caplog, pl
         else:
             await Topic(kv, "lobby").publish({})
         assert (await close_code(browser), browser.close_reason) == (1013, None)
-    assert complaints(caplog) == ["1013 GET /lobby (127.0.0.1): UnavailableError: 10.0.0.5 is down [UNAVAILABLE]"]
+    logged = complaints(caplog)
+    if place == "on_message" and tornado.version_info < (6, 6):
+        logged = [text for text in logged if not text.startswith("Exception in callback")]  # Tornado's own record
+    assert logged == ["1013 GET /lobby (127.0.0.1): UnavailableError: 10.0.0.5 is down [UNAVAILABLE]"]
+
+
+async def test_bug_in_on_message_keeps_its_traceback_and_closes_the_socket_with_1011(kv, caplog):
+    async def on_message(self, message):
+        raise KeyError("a bug")
+
+    async with site_with(forwarding(kv), on_message=on_message) as site:
+        browser = await site.join()
+        browser.write_message("hi")
+        assert (await close_code(browser), browser.close_reason) == (1011, None)
+    assert "KeyError: 'a bug'" in caplog.text
 
 
 async def test_outage_before_the_handshake_is_a_503():
