@@ -40,7 +40,7 @@ STARTED_ON_CALLING_THREAD = {
 }
 """By class, the methods that follow the rules of :mod:`recipes.client.event_loops.loop_bypass`."""
 
-RELEASING = frozenset({"ack", "close", "leave", "nack", "reject", "release", "resign"})
+RELEASING = frozenset({"ack", "close", "leave", "nack", "reject", "release", "resign", "revoke_lease"})
 """The names of methods that give up something held, and that must therefore start even after an interrupt."""
 
 SERIALIZERS = {

@@ -43,6 +43,7 @@ _INTERPRETER = [
     "tests/recipes/sync/test_bridge.py",
     "tests/recipes/sync/test_child_exit.py",
     "tests/recipes/sync/test_exit_wait.py",
+    "tests/recipes/sync/test_finalizers.py",
     "tests/recipes/sync/test_gevent.py",
     "tests/recipes/sync/test_interrupt_handlers.py",
     "tests/recipes/sync/test_interrupts.py",

@@ -435,7 +435,7 @@ class Client(BlockingProxy):
         Raises:
             LeaseNotFoundError: the lease does not exist.
         """
-        run(self._inner.revoke_lease(lease, timeout=timeout))
+        finish(self._inner.revoke_lease(lease, timeout=timeout))
 
     def keep_lease_alive(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> int:
         """Renew a lease once.
