@@ -7,6 +7,7 @@ stop a daemon thread, which runs until the last exit hook has returned. Nor can 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from math import inf
 from typing import Protocol
 from weakref import ref
@@ -23,6 +24,9 @@ class Right(Protocol):
     def exclusive_until(self) -> float:
         """Return the earliest time at which another process may get it, on the lease clock. Safe on any thread."""
 
+    def is_held_by_main_thread(self) -> bool:
+        """Return whether a blocking call of the main thread has acquired it. Safe on any thread."""
+
 
 rights: set[ref[Right]] = set()
 """Not a ``WeakSet``, which is slower, and which other threads must not change during an iteration."""
@@ -37,14 +41,21 @@ def add_right(right: Right) -> ref[Right]:
     return reference
 
 
+def _live_rights() -> Iterator[Right]:
+    return (right for reference in rights.copy() if (right := reference()) is not None)
+
+
 def keys_in_use() -> set[bytes]:
     """Return the absolute keys of the rights under which a thread other than the main one may still work."""
-    alive = (reference() for reference in rights.copy())
-    return {key for right in alive if right is not None and (key := right.key_in_use()) is not None}
+    return {key for right in _live_rights() if (key := right.key_in_use()) is not None}
 
 
 def earliest_expiry() -> float:
     """Return when the first right that is in use may pass to another process, or infinity if none is in use."""
-    alive = (reference() for reference in rights.copy())
-    in_use = (right for right in alive if right is not None and right.key_in_use() is not None)
+    in_use = (right for right in _live_rights() if right.key_in_use() is not None)
     return min((right.exclusive_until() for right in in_use), default=inf)
+
+
+def main_thread_holds_right() -> bool:
+    """Return whether the main thread has acquired a right that it has not released."""
+    return any(right.is_held_by_main_thread() for right in _live_rights())

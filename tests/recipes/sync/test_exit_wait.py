@@ -305,7 +305,9 @@ def test_exit_waits_while_the_rights_in_use_are_far_from_expiring(command, holde
         open_settings()
         ttl = 600
         is_working = threading.Event()
-        unused = Lock(kv, "main thread", ttl=2).acquire()
+        unused = threading.Thread(target=Lock(kv, "ended thread", ttl=2).acquire)
+        unused.start()
+        unused.join()
         exit_wait.EXPIRY_MARGIN_SECONDS = 2
 
         def work():
@@ -321,12 +323,37 @@ def test_exit_waits_while_the_rights_in_use_are_far_from_expiring(command, holde
     assert output_of(command(dedent(before) + holder + dedent(after))) == ["the listener returned"]
 
 
+@pytest.mark.parametrize(
+    "holder",
+    [
+        "Lock(kv, 'x').acquire()",
+        "Election(kv, 'x').campaign()",
+        "Queue(kv, 'x').put('1'); job = Queue(kv, 'x').consumer().open().claim()",
+    ],
+    ids=["lock", "leadership", "job"],
+)
+def test_exit_does_not_wait_for_a_listener_after_it_has_released_a_right_of_the_main_thread(command, holder) -> None:
+    """The listener may rely on that right, which another process can get during the wait."""
+    assert output_of(command(HOLDER + holder)) == []
+
+
+def test_exit_waits_for_a_listener_if_the_main_thread_has_released_its_lock(command) -> None:
+    program = """
+        open_settings()
+        with Lock(kv, "x") as held:
+            settings.on_invalid(lambda error: run_into_the_wait("the listener"))
+        reject()
+        is_running.wait()
+    """
+    assert output_of(command(program)) == ["the listener returned"]
+
+
 @needs_signals
 def test_locks_are_released_before_the_wait_which_ctrl_c_ends(command, endpoint: str, namespace: str) -> None:
     program = """
         import signal
 
-        def report_the_wait(error):
+        def report_the_wait():
             is_running.set()
             until(lambda: exit_wait._running and exit_wait._is_waiting)
             say("waiting")
@@ -335,8 +362,8 @@ def test_locks_are_released_before_the_wait_which_ctrl_c_ends(command, endpoint:
         signal.signal(signal.SIGINT, signal.default_int_handler)
         open_settings()
         Lock(kv, "x", ttl=600).acquire()
-        settings.on_invalid(report_the_wait)
-        reject()
+        validators[1] = report_the_wait
+        kv.put("c", {"size": 1})
         is_running.wait()
     """
     with subprocess.Popen(command(program), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
