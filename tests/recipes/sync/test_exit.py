@@ -232,3 +232,16 @@ def test_exit_keeps_a_lock_while_a_write_that_was_interrupted_under_it_is_in_fli
     """
     with exiting(endpoint, client, program, "stays"):
         assert [key.partition("/")[0] for key in leased_keys(client)] == ["lock"]
+
+
+def test_exit_with_an_open_registration_logs_no_error(endpoint: str, namespace: str):
+    """The exit revokes the registration's lease, and then ends its attempt to register again."""
+    program = f"""
+        from recipes.sync import Client, Registry
+
+        kv = Client({endpoint!r}, namespace={namespace!r}, timeout=60)
+        registration = Registry(kv).register("stock", "192.0.2.1:80").open()
+    """
+    done = subprocess.run([sys.executable, "-c", dedent(program)], capture_output=True, text=True, timeout=SECONDS_MAX)
+    assert done.returncode == 0, done.stderr
+    assert "Traceback" not in done.stderr
