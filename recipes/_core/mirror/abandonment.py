@@ -11,6 +11,7 @@ import logging
 from enum import Enum
 from typing import NamedTuple
 
+from recipes.client.event_loops.background import is_process_exiting
 from recipes.client.lease_clock import now
 
 GRACE_SECONDS = 10.0
@@ -36,7 +37,8 @@ class Abandonment(NamedTuple):
 
     def is_due(self) -> bool:
         """Return whether a read of the view should log the warning."""
-        return now() - self.since >= GRACE_SECONDS
+        # The library stops its own event loops at the exit, and the application's later exit hooks cannot prevent that.
+        return now() - self.since >= GRACE_SECONDS and not is_process_exiting()
 
     def warn(self, logger: logging.Logger, subject: str) -> None:
         """Log the warning."""

@@ -6,6 +6,8 @@ import asyncio
 import logging
 import os
 import socket
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from types import ModuleType
@@ -17,7 +19,7 @@ import recipes
 from recipes import sync
 from recipes._core.mirror import abandonment
 from tests.support.platforms import needs_fork
-from tests.support.waiting import eventually, until
+from tests.support.waiting import SECONDS_MAX, eventually, until
 
 pytestmark = [
     pytest.mark.one_server_suffices,
@@ -183,6 +185,26 @@ def test_views_of_a_stopped_service_do_not_warn(
 
     asyncio.run(run())
     assert (settings.current, web.available, causes(caplog)) == (Settings(), (), [])
+
+
+READS_AT_EXIT = """
+import atexit, sys
+
+# Exit hooks run in reverse order, so this one runs after the library has stopped its event loops.
+atexit.register(lambda: print(len(cache), cache.stale_seconds > 0))
+
+from recipes._core.mirror import abandonment
+from recipes.sync import Cache, Client
+
+abandonment.GRACE_SECONDS = 0
+cache = Cache(Client(sys.argv[1], namespace=sys.argv[2], timeout=30), "app").open()
+"""
+
+
+def test_view_that_an_exit_hook_reads_does_not_warn(endpoint: str, namespace: str) -> None:
+    command = [sys.executable, "-c", READS_AT_EXIT, endpoint, namespace]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX, check=True)
+    assert (done.stdout, done.stderr) == ("0 True\n", "")
 
 
 def test_view_that_is_closed_after_its_client_does_not_warn(
