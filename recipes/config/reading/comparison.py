@@ -41,11 +41,12 @@ def _compared_parts(value: object) -> dict[Any, object] | None:
 def _are_equal_arrays(old: Any, new: Any) -> bool:
     """Compare arrays, data frames or tensors by their elements. Return False for any other objects."""
     try:
+        # A data frame's `==` gives no result for a missing value, so it would hide a change from or to one.
+        if hasattr(type(old), "equals"):
+            return bool(old.equals(new))
         if old.shape != new.shape:
             return False
-        are_equal = (old == new).all()
-        if getattr(are_equal, "shape", ()):  # A data frame gives one result for each column.
-            are_equal = are_equal.all()
-        return bool(are_equal)
+        are_both_nan = (old != old) & (new != new)
+        return bool(((old == new) | are_both_nan).all())
     except Exception:
         return False

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import operator
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from math import nan
 from pathlib import Path
 from typing import Any
 
@@ -25,8 +28,20 @@ class Array:
         self.items = items
         self.shape = (len(items),)
 
+    def _apply(self, operation: Callable[[Any, Any], object], other: Array) -> Array:
+        return Array(*map(operation, self.items, other.items))
+
     def __eq__(self, other: Any) -> Any:
-        return Array(*(one == two for one, two in zip(self.items, other.items, strict=False)))
+        return self._apply(operator.eq, other)
+
+    def __ne__(self, other: Any) -> Any:
+        return self._apply(operator.ne, other)
+
+    def __and__(self, other: Array) -> Array:
+        return self._apply(operator.and_, other)
+
+    def __or__(self, other: Array) -> Array:
+        return self._apply(operator.or_, other)
 
     def __bool__(self) -> bool:
         raise ValueError("the truth value of an array is ambiguous")
@@ -36,15 +51,13 @@ class Array:
 
 
 class Frame(Array):
-    """Like a pandas data frame, it reduces one axis at a time."""
+    """Like a pandas data frame with nullable columns: only ``equals`` takes its missing values into account."""
 
-    def __eq__(self, other: Any) -> Any:
-        return Frame(*super().__eq__(other).items)
+    def _apply(self, operation: Callable[[Any, Any], object], other: Array) -> Array:
+        return Array(*(operation(*pair) for pair in zip(self.items, other.items, strict=True) if None not in pair))
 
-    __hash__ = None
-
-    def all(self) -> Any:
-        return Array(*self.items)
+    def equals(self, other: Frame) -> bool:
+        return self.items == other.items
 
 
 class Incomparable:
@@ -102,6 +115,10 @@ def containing_itself() -> list[object]:
         (Array(1, 2), Array(1, 3), True),
         (Array(1, 2), Array(1, 2, 3), True),
         (Array(1, 2), None, True),
+        (Array(1, nan), Array(1, nan), False),
+        (Array(1, nan), Array(1, 2), True),
+        (Frame(1, None), Frame(1, None), False),
+        (Frame(1, None), Frame(1, 2), True),
         (Frame(1, 2), Frame(1, 2), False),
         (Frame(1, 2), Frame(1, 3), True),
         ({"a": [Array(1, 2)], "b": 1}, {"b": 1, "a": [Array(1, 2)]}, False),
