@@ -89,6 +89,11 @@ class Failure(Enum):
         """Whether it counts toward ejection."""
         return self.fault is Fault.INSTANCE
 
+    @property
+    def is_outage(self) -> bool:
+        """Whether ``http_status`` returns 503. An instance that hangs also makes calls time out in the pool."""
+        return self.fault is Fault.INSTANCE or self in (Failure.POOL_FULL, Failure.DEADLINE_SPENT)
+
 
 def causes(error: BaseException) -> Iterator[BaseException]:
     """Yield an error and those that led to it.
