@@ -13,6 +13,7 @@ import pytest
 import tornado
 from pydantic import BaseModel
 from tornado.httpclient import HTTPClientError
+from tornado.web import HTTPError
 from tornado.websocket import WebSocketClientConnection, websocket_connect
 
 from recipes import Client, Message, Resync, Topic, UnavailableError
@@ -291,6 +292,17 @@ async def test_outage_before_the_handshake_is_a_503():
     async with site_with(lambda *_: asyncio.sleep(0), prepare=prepare) as site:
         with pytest.raises(HTTPClientError, match="503"):
             await site.connect()
+
+
+async def test_rejection_during_the_handshake_keeps_its_status_and_logs_no_traceback(caplog):
+    class Room(ServiceWebSocket):
+        def select_subprotocol(self, subprotocols):
+            raise HTTPError(403)
+
+    async with serving([("/", Room)]) as address:
+        with pytest.raises(HTTPClientError, match="403"):
+            await websocket_connect(f"ws://{address}/")
+    assert [one.getMessage() for one in caplog.records if one.exc_info] == []
 
 
 async def test_listen_gives_up_on_an_unreachable_cluster(monkeypatch):
