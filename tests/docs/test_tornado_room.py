@@ -1,7 +1,8 @@
-"""The guide's Tornado room in a real browser, on three members with TLS and a role from ``grant-service``."""
+"""The guide's Tornado room, also in a real browser, on three members with TLS and a role from ``grant-service``."""
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -12,11 +13,17 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from tornado.web import Application
+from tornado.websocket import websocket_connect
 
+import recipes
 from recipes.errors import ClientError, is_outage
+from recipes.integrations.tornado import ServiceWebSocket
 from recipes.sync import Client, Topic
+from recipes.testing import EmbeddedNode
 from tests.cluster.secured import SecuredCluster
 from tests.docs import tornado_room
+from tests.recipes.integrations.tornado_server import serving
 from tests.recipes.tools.console.browser import start
 from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX, until
@@ -51,6 +58,37 @@ def publish(root: Client, text: str) -> None:
         return True
 
     until(is_acknowledged)
+
+
+@pytest.fixture
+def node() -> Iterator[EmbeddedNode]:
+    with EmbeddedNode() as started:
+        yield started
+
+
+@pytest.mark.asyncio
+async def test_browser_that_left_inside_the_first_batch_is_reset_after_a_trim(node: EmbeddedNode) -> None:
+    svc = recipes.Service("chat", endpoints=node.endpoint)
+    names = {"svc": svc, "Topic": recipes.Topic, "Application": Application, "ServiceWebSocket": ServiceWebSocket}
+    exec(tornado_room.room(), names)
+
+    async with svc, serving([(r"/(\w+)", names["Room"])]) as address:
+
+        async def first_event(after: object) -> dict[str, object]:
+            browser = await websocket_connect(f"ws://{address}/lobby?after={after}")
+            event = json.loads(await browser.read_message())
+            browser.close()
+            while await browser.read_message() is not None:
+                pass
+            return event
+
+        topic = recipes.Topic(svc.client, "room.lobby")
+        await topic.publish_many([{"text": "seen"}, {"text": "missed"}])
+        seen = await first_event(0)
+        assert seen["text"] == "seen"
+        await topic.publish({"text": "retained"})
+        await topic.trim(keep=1)
+        assert await first_event(seen["offset"]) == {"offset": 0, "reset": True}
 
 
 def test_browser_gets_every_acknowledged_message_once_across_restarts_and_lost_members(

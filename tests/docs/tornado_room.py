@@ -35,9 +35,14 @@ def _block(kind: str, text: str) -> str:
     return code
 
 
+def room() -> str:
+    """Return the guide's code, which needs ``svc`` and its imports."""
+    return _block("py", "(ServiceWebSocket)")
+
+
 def program(port: int) -> str:
     """Return the source of a program that serves the room and a home page."""
-    return HEAD.format(port=port) + _block("py", "(ServiceWebSocket)") + TAIL
+    return HEAD.format(port=port) + room() + TAIL
 
 
 def script() -> str:
