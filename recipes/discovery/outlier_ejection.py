@@ -33,7 +33,8 @@ class Ejection:
         errors: Exception types that count as failures when raised in a ``borrow()`` block. The default also covers
             connection errors, truncated responses and 5xx statuses from httpx, aiohttp, Tornado, grpcio, requests and
             urllib.
-        is_failure: A predicate on the exception. Overrides ``errors``.
+        is_failure: A predicate on the exception. Overrides ``errors``. If it returns False for an exception group, it
+            is also called with the exceptions in that group.
     """
 
     failures: int = 5
@@ -62,7 +63,7 @@ class Ejection:
         False
         """
         members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-        return self._matches(error) or any(map(self.counts, members))
+        return self._matches(error) or any(self.counts(member) for member in members)
 
     def _matches(self, error: BaseException) -> bool:
         if self.is_failure is not None:

@@ -6,9 +6,10 @@ from contextlib import suppress
 
 import pytest
 
-from recipes import Ejection, Registry
+from recipes import Ejection, Registry, VersionSplit
 from recipes._base.wrapper import Wrapper
 from recipes.client.lease_clock import now
+from tests.recipes.odd_failures.faults import ERRORS
 from tests.recipes.odd_failures.forms import plain_functions
 from tests.recipes.odd_failures.models import Strategy
 from tests.support.waiting import eventually
@@ -105,3 +106,29 @@ async def test_is_failure(form, faults, other):
         for _ in faults:
             await form.check_raises(borrow if form.is_blocking else async_borrow)
             assert strategy.outstanding == 0
+
+
+async def test_is_failure_for_an_exception_in_a_group(faults):
+    ejection = Ejection(is_failure=lambda error: bool(faults.trigger(isinstance(error, FloatingPointError))))
+    for _ in faults:
+        with pytest.raises(BaseException):  # noqa: B017 - Python turns a StopIteration into a RuntimeError.
+            ejection.counts(ExceptionGroup("", [FloatingPointError()]))
+
+
+@plain_functions
+async def test_shares_of_a_version_split(form, faults, other):
+    def shares():
+        faults.trigger()
+        return {"1.0": 100}
+
+    async with Registry(other).register("stock", ADDRESS, version="1.0"):
+        view = await form.enter(form.api.Registry(form.kv).discover("stock", strategy=VersionSplit(shares)))
+        for name in faults:
+            error = await form.error_of(view.pick)
+            if isinstance(ERRORS[name](), Exception):
+                assert error is None
+                assert faults.is_logged("VersionSplit got no valid shares")
+            else:
+                assert error is not None
+            faults.is_armed = False
+            await form.call(view.pick)
