@@ -57,6 +57,23 @@ def test_this_version_loads_the_pickles_of_the_release():
     run(LOAD, ROOT, run(DUMP, checkout(V0_10)))
 
 
+def test_this_version_picks_with_the_pickled_strategies_of_the_release():
+    dump = """
+import pickle, sys
+from recipes import Rendezvous, WeightedRandom, ZoneFirst
+
+pickle.dump([WeightedRandom(), ZoneFirst("a", Rendezvous())], sys.stdout.buffer)
+"""
+    load = """
+import pickle, sys
+from recipes import Instance
+
+instances = (Instance("carts", "only", "h:1"),)
+print(*(strategy.pick(instances, {}, "key").id for strategy in pickle.load(sys.stdin.buffer)))
+"""
+    assert run(load, ROOT, run(dump, checkout(V0_10))).split() == [b"only"] * 2
+
+
 def test_release_loads_the_errors_of_a_grpc_channel():
     dump = """
 import grpc, pickle, sys
