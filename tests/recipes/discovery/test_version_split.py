@@ -23,7 +23,7 @@ from recipes import (
 )
 from recipes.discovery import load_balancing
 from recipes.discovery.instance_set import Candidates, candidates, without
-from recipes.discovery.load_balancing import strategy_key
+from recipes.discovery.load_balancing import RandomKey, strategy_key
 
 KEYS = [f"user-{number}" for number in range(2000)]
 
@@ -69,6 +69,12 @@ def test_weights_apply_within_a_version() -> None:
     split = VersionSplit({"True": 100})
     picks = Counter(split.pick(instances, {}).id for _ in range(400))
     assert picks == {"small": pytest.approx(100, abs=5), "large": pytest.approx(300, abs=5)}
+
+
+def test_rendezvous_spreads_random_keys_by_weight() -> None:
+    instances = [Instance("carts", "small", "h:1", weight=1), Instance("carts", "large", "h:1", weight=3)]
+    picks = Counter(Rendezvous().pick(instances, {}, RandomKey(key)).id for key in KEYS)
+    assert picks["small"] == pytest.approx(500, abs=60)
 
 
 def test_key_stays_on_its_instance_of_the_new_version_while_the_share_rises() -> None:

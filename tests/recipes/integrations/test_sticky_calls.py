@@ -143,8 +143,9 @@ def test_calls_without_a_key_take_turns(cluster: sync.Client, connect: Connect, 
 @pytest.mark.parametrize("library", ["httpx"])
 @pytest.mark.parametrize("strategy", [Rendezvous(), ZoneFirst("a", Rendezvous()), VersionSplit({}, Rendezvous())])
 def test_calls_without_a_key_are_spread_although_the_strategy_requires_one(
-    cluster: sync.Client, connect: Connect, strategy: Any
+    cluster: sync.Client, connect: Connect, strategy: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(load_balancing, "_score", lambda *_: pytest.fail("the call has scanned the instances"))
     with discover(cluster, strategy=strategy) as view:
         send = connect(view)
         assert len({send({}) for _ in range(30)}) > 1
