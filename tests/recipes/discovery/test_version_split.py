@@ -172,7 +172,8 @@ def test_invalid_fixed_shares_are_rejected(shares: Any) -> None:
 
 
 def test_shares_may_add_up_to_100_with_rounding_errors() -> None:
-    assert percents(VersionSplit({"2": 33.3, "3": 33.3, "4": 33.4}), fleet("1234")).keys() == {"2", "3", "4"}
+    # As floats, these add up to slightly more than 100.
+    assert percents(VersionSplit({"2": 0.4, "3": 32.2, "4": 67.4}), fleet("1234")).keys() == {"2", "3", "4"}
 
 
 def test_async_function_is_rejected() -> None:
