@@ -6,7 +6,7 @@ import ipaddress
 import re
 from collections.abc import Sequence
 
-from kvserver.config.flag_parsing import address_of, canonical_urls, parse_url, parse_words
+from kvserver.config.flag_parsing import address_of, parse_url, parse_words
 from kvserver.config.options import Options
 from kvserver.errors import ConfigError
 
@@ -72,7 +72,7 @@ def check(config: Options) -> None:
         if config.token_file or config.cluster_size:
             raise ConfigError("--token-file and --cluster-size need --join with the addresses of the machines")
         return
-    if len(canonical_urls(_join_urls(config.join))) < len(config.join):
+    if len(_join_urls(config.join)) < len(config.join):
         raise ConfigError(f"--join={','.join(config.join)} names an address twice")
     if not config.token_file:
         raise ConfigError("--join needs --token-file; create the file once with: kvserver token create > join.token")

@@ -34,7 +34,6 @@ from tests.cluster.machines import Machines
         ("--token-file t", "need --join"),
         ("--join a --token-file kvjoin1.1.new.abc", "not the token itself"),
         ("--join a,b,a:2380 --token-file t", "twice"),
-        ("--join a,fd00::a,fd00:0::A --token-file t", "twice"),
         ("--join a=http://a:2380 --token-file t", "expected HOST"),
         ("--join a;b --token-file t", "expected HOST"),
         ("--join a:0 --token-file t", "expected HOST"),

@@ -179,9 +179,14 @@ def test_another_ipv6_url_is_rejected_and_quoted_as_written(advertised: str) -> 
         found(member("a", cluster=f"a={LONG_IPV6}", advertise=advertised), None)
 
 
-def test_two_initial_members_cannot_share_an_ipv6_address_by_spelling_it_differently() -> None:
-    with pytest.raises(ConfigError, match="duplicate url"):
-        found(member("a", cluster=f"a={SHORT_IPV6},b={LONG_IPV6}", advertise=SHORT_IPV6), None)
+def test_initial_cluster_may_list_two_spellings_of_an_ipv6_address_as_in_etcd() -> None:
+    config = member("a", cluster=f"a={SHORT_IPV6},a={LONG_IPV6}", advertise=SHORT_IPV6)
+    assert found(config, None).member_id == member_id_of([SHORT_IPV6, LONG_IPV6], "t")
+
+
+def test_join_may_list_two_spellings_of_an_ipv6_address_as_in_earlier_releases() -> None:
+    config = Config.load(["--join", "a,fd00::a,fd00:0::A", "--token-file", "t"], {})
+    assert set(config.join) == {"a", "fd00::a", "fd00:0::A"}
 
 
 def test_joining_member_finds_the_unstarted_member_with_another_spelling_of_its_ipv6_address() -> None:

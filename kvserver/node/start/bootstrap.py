@@ -137,7 +137,7 @@ def found(config: Config, view: ClusterView | None, content: bytes = b"") -> Ide
             f'couldn\'t find local name "{config.name}" in the {listed}; add it to --initial-cluster or set --name'
         )
     urls = [url for urls in config.initial_members.values() for url in urls]
-    if len(canonical_urls(urls)) < len(urls):
+    if len(set(urls)) < len(urls):
         raise ConfigError(f"{listed} has duplicate url; give each member its own")
     if config.initial_cluster_state == "existing":
         return _join(config, view)
