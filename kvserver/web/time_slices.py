@@ -46,7 +46,11 @@ class TimeSlices:
             work()
             scheduler.charge(time.monotonic() - started)
         else:
-            scheduler.add(_Deferred(work))
+            self.defer(work)
+
+    def defer(self, work: Callable[[], None]) -> None:
+        """Do some work after all work that is deferred now."""
+        self._scheduler.add(_Deferred(work))
 
     def _run_soon(self) -> None:
         asyncio.get_running_loop().call_soon(self._scheduler.run)

@@ -13,8 +13,10 @@ import pytest
 
 from kvserver.limits import WIRE_SLICE_SECONDS
 from kvserver.web import time_slices
+from kvserver.web.exchange import Exchange
 from kvserver.web.json_streaming import Conversion, Slices
 from kvserver.web.time_slices import TimeSlices
+from tests.support.garbage import collector_off, garbage_left_by
 from tests.support.waiting import eventually, run_ready_tasks
 from tests.web.support import Rpcs, serving
 
@@ -82,6 +84,28 @@ async def test_requests_of_many_connections_are_spread_over_loop_iterations(work
             assert (await asyncio.get_running_loop().sock_recv(client, 1000)).startswith(b"HTTP/1.1 200")
     assert work.by_iteration.total() == 30
     assert max(work.by_iteration.values()) <= 3
+
+
+@pytest.mark.parametrize("path", PATHS)
+async def test_deferred_request_of_a_client_that_has_half_closed_gets_its_response(work, stack, path: str) -> None:
+    loop = asyncio.get_running_loop()
+    async with serving() as served:
+        clients = send_from_new_connections(stack, served.port, RANGE % PATHS[path], 30)
+        for client in clients:
+            client.shutdown(socket.SHUT_WR)
+        for client in clients:
+            assert (await loop.sock_recv(client, 1000)).startswith(b"HTTP/1.1 200")
+            assert await loop.sock_recv(client, 1000) == b""
+
+
+@pytest.mark.parametrize("path", PATHS)
+async def test_deferred_requests_of_departed_clients_are_handled_and_leave_no_garbage(work, stack, path: str) -> None:
+    async with serving() as served:
+        with collector_off():
+            for client in send_from_new_connections(stack, served.port, RANGE % PATHS[path], 30):
+                client.close()
+            await eventually(lambda: work.by_iteration.total() == 30)
+            assert await garbage_left_by(Exchange) == set()
 
 
 async def test_deferred_request_is_dropped_when_its_connection_is_aborted(work, stack) -> None:
