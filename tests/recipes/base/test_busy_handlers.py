@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import threading
 import time
 from contextvars import ContextVar
@@ -222,13 +223,21 @@ def test_handler_with_another_kind_of_lock_is_called_directly(collect, lock):
 def test_handler_that_raises_for_a_postponed_record_still_gets_the_later_ones(collect):
     failures = []
     handler = collect(lambda record: 1 / int(record.msg))
-    with temporary_loop("test") as loop:
-        loop.set_exception_handler(lambda _, context: failures.append(type(context["exception"])))
-        with handler.lock:
-            for message in "01":
-                call_on(loop, logger.info, message)
-        until(lambda: handler.messages == ["1"])
+    handler.handleError = lambda _: failures.append(type(sys.exception()))
+    with handler.lock:
+        for message in "01":
+            call_on(background_loop(), logger.info, message)
+    until(lambda: handler.messages == ["1"])
     assert failures == [ZeroDivisionError]
+
+
+@each_loop
+def test_refusal_that_a_handler_does_not_catch_is_printed_and_does_not_reach_the_library(collect, capsys, loop):
+    collect(lambda _: run(asyncio.sleep(0)))
+    later = collect()
+    call_on(loop(), logger.info, "one")
+    assert later.messages == ["one"]
+    assert "would deadlock: a logging handler" in capsys.readouterr().err
 
 
 def test_full_backlog_drops_its_oldest_records_and_warns_once(collect, monkeypatch, caplog):
