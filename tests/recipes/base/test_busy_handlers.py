@@ -172,6 +172,44 @@ def test_postponed_records_keep_their_context_variables(collect):
     assert seen == ["a", "b"]
 
 
+def test_handlers_filter_runs_once_and_without_its_lock(collect):
+    """A filter may wait for a lock whose holder is about to log."""
+    handler = collect()
+    is_locked = []
+    handler.addFilter(lambda _: is_locked.append(handler.lock._is_owned()) or True)
+    call_on(background_loop(), logger.info, "one")
+    assert (is_locked, handler.messages) == ([False], ["one"])
+
+
+def test_record_that_a_busy_handler_filters_out_takes_no_room_in_its_backlog(collect, monkeypatch):
+    monkeypatch.setattr(busy_handlers, "BACKLOG_MAX", 1)
+    handler = collect()
+    handler.addFilter(lambda record: record.msg == "kept")
+    with handler.lock:
+        for message in ("kept", "filtered"):
+            call_on(background_loop(), logger.info, message)
+    until(lambda: handler.messages == ["kept"])
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="a filter can return a record since Python 3.12")
+def test_handlers_filter_can_replace_the_record(collect):
+    handler = collect()
+    handler.addFilter(lambda _: logging.makeLogRecord({"msg": "redacted"}))
+    other = collect()
+    call_on(background_loop(), logger.info, "secret")
+    assert (handler.messages, other.messages) == (["redacted"], ["secret"])
+
+
+def test_handler_with_its_own_handle_method_gets_postponed_records_through_it(collect):
+    handler = collect()
+    handled = []
+    handler.handle = lambda record: handled.append(record.msg)
+    with handler.lock:
+        call_on(background_loop(), logger.info, "one")
+    until(lambda: handled == ["one"])
+    assert handler.messages == []
+
+
 @each_source
 def test_filters_and_levels_apply_once_on_a_loop(collect, source):
     seen = []
