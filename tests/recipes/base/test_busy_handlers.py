@@ -232,6 +232,16 @@ def test_filters_and_levels_apply_once_on_a_loop(collect, source):
 
 
 @each_source
+def test_filter_in_front_of_the_librarys_own_applies_once(collect, monkeypatch, source):
+    seen = []
+    handler = collect()
+    configured = logging.getLogger(source.name)
+    monkeypatch.setattr(configured, "filters", [lambda record: seen.append(record.msg) or True, *configured.filters])
+    call_on(background_loop(), source.info, "one")
+    assert seen == handler.messages == ["one"]
+
+
+@each_source
 def test_error_tracker_that_patches_call_handlers_sees_a_postponed_record_once(collect, monkeypatch, source):
     tracked = []
     call_handlers = logging.Logger.callHandlers
