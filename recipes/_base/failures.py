@@ -21,6 +21,15 @@ def is_interruption(error: BaseException) -> bool:
     return isinstance(error, EXITS)
 
 
+def is_for_caller(error: BaseException) -> bool:
+    """Return whether an exception is designed to pass every ``except Exception`` on its way to a caller.
+
+    Examples are ``gevent.Timeout``, ``GreenletExit``, the outcome of ``pytest.fail``, and what signal handlers raise.
+    The library treats one as an ordinary failure only in the background, where there is no caller.
+    """
+    return not isinstance(error, Exception | asyncio.CancelledError)
+
+
 def failure_of(task: asyncio.Task[Any]) -> BaseException | None:
     """Return the exception that has ended a task, or None if the task has returned or was itself cancelled."""
     try:

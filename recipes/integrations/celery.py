@@ -9,6 +9,7 @@ changed schedule starts when the first process with that schedule starts.
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import time
 from collections.abc import Callable, Coroutine
@@ -19,7 +20,7 @@ from typing import Any, TypeVar
 from pydantic import AwareDatetime, BaseModel, ValidationError
 
 from recipes._base.arguments import plain_name
-from recipes._base.failures import EXITS, describe_error
+from recipes._base.failures import describe_error
 from recipes._base.loggers import get_logger
 from recipes._base.time_zones import standard_zone
 from recipes.client.client import Client
@@ -121,9 +122,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         began = time.monotonic()
         try:
             is_due, seconds = self.is_due(entry)
-        except (ClientError, *EXITS):
+        except ClientError:
             raise
-        except BaseException:  # a custom schedule must not stop the other entries
+        except Exception:  # a custom schedule must not stop the other entries
             logger.exception("beat cannot calculate the next run of %r", entry.name)
             is_due = False
             seconds = None
@@ -243,10 +244,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
 
 def _call_schedule(method: Callable[..., Any], *args: object) -> Any:
-    """Call a schedule's method. If it uses a client itself, its error must not pause beat as an outage would."""
+    """Call a schedule's method. Its own client errors and cancellations must not pause or end beat."""
     try:
         return method(*args)
-    except ClientError as error:
+    except (ClientError, asyncio.CancelledError) as error:
         raise RuntimeError(f"the schedule raised {describe_error(error)}") from error
 
 

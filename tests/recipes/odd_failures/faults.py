@@ -80,6 +80,11 @@ class Faults:
             assert self.raised, "the test did not reach the application's code"
             assert [record for record in self._caplog.records if record.name == "recipes.background"] == []
 
+    @property
+    def is_for_caller(self) -> bool:
+        """Whether the current fault must reach a caller that waits for the application's code."""
+        return ERRORS[self._name] is DeadlinePassed
+
     def trigger(self, condition: object = True) -> None:
         """Raise the current fault if it is armed and the condition holds."""
         if condition and self.is_armed:

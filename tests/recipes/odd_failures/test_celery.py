@@ -12,6 +12,7 @@ from celery import Celery
 from celery.schedules import BaseSchedule
 
 from recipes.integrations.celery import Scheduler
+from tests.recipes.odd_failures.faults import DeadlinePassed
 
 pytestmark = pytest.mark.slow
 
@@ -42,6 +43,10 @@ def test_failed_schedule_does_not_stop_the_other_entries(faults, node, namespace
         scheduler.tick()
         for _ in faults:
             sent.clear()
+            if faults.is_for_caller:
+                with pytest.raises(DeadlinePassed):
+                    scheduler.tick()
+                continue
             scheduler.tick()
             assert faults.is_logged("'failing'")
             assert sent == ["other"]

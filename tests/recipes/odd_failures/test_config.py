@@ -28,9 +28,15 @@ async def open_config(form, faults, other, part):
 async def test_version_is_rejected_and_the_next_one_applies(form, faults, other, part):
     config = await open_config(form, faults, other, part)
     for count, _ in enumerate(faults, 1):
+        refused = config.refused
         await store(other, BAD)
-        await eventually(lambda count=count: config.refused == count)
-        await faults.logged()
+        if faults.is_for_caller:  # A timeout, for example, does not show that the version is invalid.
+            await faults.logged("the reload is retried")
+            faults.is_armed = False
+            await eventually(lambda: config.current.number == BAD)
+        else:
+            await eventually(lambda refused=refused: config.refused == refused + 1)
+            await faults.logged()
         await store(other, BAD + count)
         await eventually(lambda count=count: config.current.number == BAD + count)
 

@@ -9,7 +9,7 @@ import pytest
 from recipes import Ejection, Registry, VersionSplit
 from recipes._base.wrapper import Wrapper
 from recipes.client.lease_clock import now
-from tests.recipes.odd_failures.faults import ERRORS
+from tests.recipes.odd_failures.faults import ERRORS, DeadlinePassed
 from tests.recipes.odd_failures.forms import plain_functions
 from tests.recipes.odd_failures.models import Strategy
 from tests.support.waiting import eventually
@@ -47,6 +47,10 @@ async def test_instance_is_unlisted_while_its_health_check_fails(form, faults, o
 async def test_instance_is_listed_once_its_first_health_check_passes(form, faults, other):
     async with Registry(other).discover("stock") as view:
         for _ in faults:
+            if faults.is_for_caller and not form.is_blocking:
+                with pytest.raises(DeadlinePassed):
+                    await form.enter(registration(form, faults))
+                continue
             async with form.opened(registration(form, faults)) as registered:
                 assert not registered.healthy
                 faults.is_armed = False

@@ -1,4 +1,4 @@
-"""An exit is not a failure: it still ends an async program from the places that catch every other exception."""
+"""Exits, and exceptions such as ``gevent.Timeout``, reach the caller from places that catch every other exception."""
 
 import asyncio
 
@@ -6,6 +6,7 @@ import pytest
 from pydantic import BaseModel, field_validator
 
 from recipes import Client, HotConfig, Registry, Session
+from tests.recipes.odd_failures.faults import DeadlinePassed
 
 
 async def in_health_check(kv, leave):
@@ -13,7 +14,7 @@ async def in_health_check(kv, leave):
         leave()
 
     async with Registry(kv).register("stock", "192.0.2.1:80", check=check):
-        await asyncio.Event().wait()
+        pass
 
 
 async def in_listener(kv, leave):
@@ -32,11 +33,27 @@ async def in_validator(kv, leave):
 
     await kv.put("settings", '{"size": 1}')
     async with HotConfig(kv, "settings", model=Settings):
-        await asyncio.Event().wait()
+        pass
 
 
-@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt])
-@pytest.mark.parametrize("program", [in_health_check, in_listener, in_validator])
+async def in_on_invalid(kv, leave):
+    await kv.put("settings", "[")
+    config = HotConfig(kv, "settings", model=dict, default={})
+    config.on_invalid(lambda error: leave())
+    async with config:
+        pass
+
+
+async def in_discovery_listener(kv, leave):
+    async with Registry(kv).register("stock", "192.0.2.1:80"):
+        view = Registry(kv).discover("stock")
+        view.on_change(lambda change: leave())
+        async with view:
+            pass
+
+
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, DeadlinePassed])
+@pytest.mark.parametrize("program", [in_health_check, in_listener, in_validator, in_on_invalid, in_discovery_listener])
 def test_exit_ends_the_program(node, namespace, program, kind):
     exits = [kind()]
 

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from recipes import Group, Registry, Topic
-from tests.recipes.odd_failures.forms import plain_functions
+from tests.recipes.odd_failures.forms import ASYNC_WITH_DEF, plain_functions
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
@@ -71,8 +71,10 @@ async def test_failed_session_listener_does_not_affect_the_others(form, faults):
     states = []
     for _ in faults:
         states.clear()
-        async with form.opened(form.api.Session(form.kv)) as session:
-            session.add_listener(form.function(lambda state: faults.trigger()))
-            session.add_listener(form.function(lambda state: states.append(state)))
+        session = await form.enter(form.api.Session(form.kv))
+        session.add_listener(form.function(lambda state: faults.trigger()))
+        session.add_listener(form.function(lambda state: states.append(state)))
+        error = await form.error_of(session.close)
+        assert (error is not None) == (faults.is_for_caller and form.name == ASYNC_WITH_DEF)
         await eventually(lambda: states)
         await faults.logged("<lambda> failed")
