@@ -6,6 +6,7 @@ import asyncio
 import logging
 import sys
 import uuid
+from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from datetime import timedelta
@@ -15,6 +16,7 @@ from typing import Any
 import zstandard
 
 from recipes._base.arguments import duration
+from recipes._base.failures import EXITS, is_interruption
 from recipes._base.loggers import get_logger
 from recipes._core.blocking.blocking_call import run
 from recipes.client.client import Client
@@ -43,10 +45,12 @@ class _Host:
 
     Attributes:
         id: A server ignores the events that carry its own id, so each forked worker needs a new one.
+        pending: The events that the server's listener has fetched but not handled. They outlive its restart.
     """
 
     def __init__(self, client: Client, channel: str, expiry: float, timeout: float) -> None:
         self.id = uuid.uuid4().hex
+        self.pending: deque[bytes] = deque()
         self._client = client
         self._channel = channel
         self._timeout = timeout
@@ -119,6 +123,7 @@ class _StoreManager:
     """The constructor, the identity and the start that both managers share."""
 
     name = "kvserver"
+    channel: str
     write_only: bool
 
     def __init__(
@@ -152,6 +157,9 @@ class _StoreManager:
         super().initialize()  # type: ignore[misc]
         if not self.write_only:
             background_loop().call_soon_threadsafe(self._host.get().start_reader)
+
+    def _log_restart(self, error: BaseException | None) -> None:
+        logger.error("topic %s: the receiver failed, and continues", self.channel, exc_info=error)
 
 
 class Manager(_StoreManager, PubSubManager):  # type: ignore[misc]
@@ -191,11 +199,27 @@ class Manager(_StoreManager, PubSubManager):  # type: ignore[misc]
     def _publish(self, data: dict[str, Any]) -> None:
         run(self._host.get().publish(_encode(self.json.dumps(data))))
 
+    def _thread(self) -> None:
+        """Run python-socketio's listener, which calls the application but survives only an ``Exception``."""
+        passing: tuple[type[BaseException], ...] = ()
+        if self.server.async_mode.startswith("gevent"):
+            passing = (*EXITS, sys.modules["gevent"].GreenletExit)
+        while True:
+            try:
+                super()._thread()
+                return
+            except BaseException as error:
+                if isinstance(error, passing) or is_process_exiting():
+                    raise
+                self._log_restart(error)
+
     def _listen(self) -> Iterator[bytes]:
         host = self._host.get()
         try:
             while True:
-                yield from map(_decode, run(host.receive()))
+                while host.pending:
+                    yield _decode(host.pending.popleft())
+                host.pending.extend(run(host.receive()))
         except (SystemExit, asyncio.CancelledError):
             if is_process_exiting() and self.server.async_mode.startswith("gevent"):
                 # The exit has ended the wait. gevent would print any other exception, or raise it in the exit hook.
@@ -218,12 +242,29 @@ class AsyncManager(_StoreManager, AsyncPubSubManager):  # type: ignore[misc]
     async def _publish(self, data: dict[str, Any]) -> None:
         await run_on_loop(self._host.get().publish(_encode(self.json.dumps(data))), background_loop())
 
-    async def _listen(self) -> AsyncIterator[bytes]:
+    async def _thread(self) -> None:
+        """Run python-socketio's listener, which calls the application but survives only an ``Exception``."""
         host = self._host.get()
+        task = asyncio.current_task()
+        assert task is not None
         try:
             while True:
-                for payload in await run_on_loop(host.receive(), background_loop()):
-                    yield _decode(payload)
-        except (asyncio.CancelledError, GeneratorExit):  # The server's loop is ending.
+                failure = None
+                try:
+                    await super()._thread()  # It returns after any CancelledError, also after a callback's.
+                except BaseException as error:
+                    if is_interruption(error):
+                        raise
+                    failure = error
+                if task.cancelling() or is_process_exiting():
+                    return
+                self._log_restart(failure)
+        finally:
             post(_Host.unsubscribe, host)
-            raise
+
+    async def _listen(self) -> AsyncIterator[bytes]:
+        host = self._host.get()
+        while True:
+            while host.pending:
+                yield _decode(host.pending.popleft())
+            host.pending.extend(await run_on_loop(host.receive(), background_loop()))
