@@ -1,4 +1,4 @@
-"""Reads every new message of a topic, in order and once, and survives every error of the store."""
+"""Reads every new message of a topic, in order and once, and survives every error."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from recipes._base.lifecycle import Condition, start_detached
+from recipes._base.failures import is_interruption
+from recipes._base.lifecycle import Condition, is_unexpected, start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.internals import outage_note
@@ -85,6 +86,12 @@ class Reader:
                 self._error = error
                 self._changed.notify_all()
                 await retry.backoff(error)
+            except BaseException as error:
+                if is_interruption(error) or not is_unexpected(error):
+                    raise
+                # Nothing restarts the reader, so the process would keep its connections but receive nothing.
+                logger.exception("topic %s: the receiver failed, and continues", self._topic.name)
+                await retry.backoff()
 
     async def _read(self, retry: Retry) -> None:
         # A watch would wait silently for an unreachable store. This read fails with an error that names the cause.

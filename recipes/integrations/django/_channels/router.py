@@ -14,7 +14,7 @@ from typing import Literal
 
 import msgpack
 
-from recipes._base.lifecycle import start_detached
+from recipes._base.lifecycle import start_loop
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.errors import ClientError
@@ -47,7 +47,7 @@ class Router:
         """Create a channel's mailbox, and wait until it can miss no later message."""
         if self._reader is None:
             self._reader = Reader(self._client, self._topic, self._read, timeout=self._timeout, on_gap=self._on_gap)
-            self._sweeper = start_detached(self._sweep(self._reader), name=f"sweeper of topic {self._topic}")
+            self._sweeper = start_loop(self._sweep(self._reader), name=f"sweeper of topic {self._topic}")
         self.mailboxes.open(channel, capacity, creator)
         await self._reader.wait_for()
 
