@@ -21,8 +21,9 @@ TRANSPORT = {
     "client/transport/watch.py",
     "integrations/tornado/_supervisor.py",
     "discovery/routing/grpc_call.py",
+    "config/reading/trigger.py",
 }
-"""They recover from failures of gRPC or of a process, outside the error tree, and take only the policy's delays."""
+"""They recover from failures of gRPC, a process or a reload, outside the error tree, with only the policy's delays."""
 
 OUTAGES = {"UnavailableError", "DeadlineExceededError", "OutcomeUnknownError"}
 CLIENT_ERRORS = {"ClientError", *OUTAGES}

@@ -33,6 +33,8 @@ NOT_RUN = {
     "channels-and-socketio#permissions-and-privacy",  # tests/recipes/fanout uses these grants.
     "short-answers",  # tests/docs/test_short_answers.py runs its answers.
     "short-answers#change-the-log-level-in-all-processes",
+    "short-answers#per-tenant-settings",
+    "release-a-canary",  # Its walkthrough runs it.
     "trace-and-monitor-services#let-prometheus-discover-your-instances",  # The sidecars' tests run it with Prometheus.
     # These need a container engine. The shop_steps.py files in tests/foreign run them, except for the push.
     "deploy-your-application#build-the-image",
