@@ -288,6 +288,16 @@ def test_refusal_that_a_handler_does_not_catch_is_printed_and_does_not_reach_the
     assert "would deadlock: a logging handler" in capsys.readouterr().err
 
 
+@each_loop
+def test_error_of_a_handlers_filter_is_printed_and_does_not_reach_the_library(collect, capsys, loop):
+    failing = collect()
+    failing.addFilter(lambda record: record.tenant != "internal")
+    later = collect()
+    call_on(loop(), logger.info, "one")
+    assert (failing.messages, later.messages) == ([], ["one"])
+    assert "no attribute 'tenant'" in capsys.readouterr().err
+
+
 def test_full_backlog_drops_its_oldest_records_and_warns_once(collect, monkeypatch, caplog):
     monkeypatch.setattr(busy_handlers, "BACKLOG_MAX", 2)
     handler = collect()
