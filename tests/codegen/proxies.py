@@ -43,6 +43,9 @@ STARTED_ON_CALLING_THREAD = {
 RELEASING = frozenset({"ack", "close", "leave", "nack", "reject", "release", "resign", "revoke_lease"})
 """The names of methods that give up something held, and that must therefore start even after an interrupt."""
 
+WAITING = frozenset({"leave"})
+"""Those of them whose purpose is to wait for other processes. They are refused where the caller cannot wait."""
+
 SERIALIZERS = {
     "Storable": ("recipes._base.serialization", "to_value"),
     "Sequence[Storable]": ("recipes.sync.serializing", "serialized_values"),
@@ -341,7 +344,8 @@ class ClassWriter:
             if key in STARTED_ON_CALLING_THREAD.get(self.name[1], ()):
                 run = "run_here"
             self.module.bridge.add(run)
-            work = f"{run}(self._inner.{key}({handed}))"
+            options = ", is_wait=True" if key in WAITING else ""
+            work = f"{run}(self._inner.{key}({handed}){options})"
         else:
             work = self.called(key, handed, any_thread="any_thread" in decorators)
         if key == "__iter__" and self.has_proxy(member, node.returns):

@@ -118,7 +118,7 @@ class DoubleBarrier(BlockingProxy):
             TimeoutError: other members did not leave within the timeout.
             NotHeldError: this object has not entered the barrier.
         """
-        return finish(self._inner.leave(timeout=timeout))
+        return finish(self._inner.leave(timeout=timeout), is_wait=True)
 
     def __enter__(self) -> Participation:
         undoable = entering(self, self._inner)

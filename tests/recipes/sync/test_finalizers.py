@@ -162,6 +162,31 @@ def test_finalizer_on_the_lease_loop_does_not_wait_for_the_background_loop(kv, h
 
 
 @each_loop
+def test_leaving_a_double_barrier_is_refused_on_a_loop_because_it_is_a_wait(kv, loop):
+    barrier = sync.DoubleBarrier(kv, "x", 1, ttl=TTL)
+    barrier.enter()
+    with pytest.raises(RuntimeError, match="would deadlock"):
+        call_on(loop(), barrier.leave)
+    assert barrier.leave()
+
+
+@each_loop
+def test_generator_that_is_closed_on_a_loop_leaves_its_double_barrier(kv, loop):
+    def steps(barrier):
+        barrier.enter()
+        try:
+            yield
+        finally:
+            barrier.leave()
+
+    generator = steps(sync.DoubleBarrier(kv, "x", 1, ttl=TTL))
+    next(generator)
+    held = set(leased(kv))
+    call_on(loop(), generator.close)
+    until(lambda: not held <= set(leased(kv)))
+
+
+@each_loop
 def test_finalizer_closes_the_views_of_an_http_client(kv, loop):
     resolver = Resolver(kv, ["web"], blocking=True)
     resolver.resolve_blocking("web")
