@@ -57,7 +57,8 @@ def test_this_version_loads_the_pickles_of_the_release():
     run(LOAD, ROOT, run(DUMP, checkout(V0_10)))
 
 
-def test_this_version_picks_with_the_pickled_strategies_of_the_release():
+@pytest.mark.parametrize("is_from_release", [True, False], ids=["from the release", "to the release"])
+def test_pickled_strategies_pick_in_the_other_version(is_from_release):
     dump = """
 import pickle, sys
 from recipes import Rendezvous, WeightedRandom, ZoneFirst
@@ -71,7 +72,8 @@ from recipes import Instance
 instances = (Instance("carts", "only", "h:1"),)
 print(*(strategy.pick(instances, {}, "key").id for strategy in pickle.load(sys.stdin.buffer)))
 """
-    assert run(load, ROOT, run(dump, checkout(V0_10))).split() == [b"only"] * 2
+    writer, reader = (checkout(V0_10), ROOT) if is_from_release else (ROOT, checkout(V0_10))
+    assert run(load, reader, run(dump, writer)).split() == [b"only"] * 2
 
 
 def test_release_loads_the_errors_of_a_grpc_channel():
