@@ -17,7 +17,7 @@ from recipes._base.lifecycle import is_unexpected, log_if_failed, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
-from recipes.client.event_loops.background import is_process_exiting
+from recipes.client.event_loops.background import is_stopped_by_exit
 
 logger = get_logger("recipes.background")
 
@@ -51,14 +51,12 @@ class LoopMonitor:
             if self._problems.get(job) is not problem:
                 log_if_failed(task)
             elif (error := failure_of(task)) is not None:
-                # The exit ends a loop that asks for a new lease with a `CancelledError`, without cancelling its task.
-                is_ended_by_exit = isinstance(error, asyncio.CancelledError) and is_process_exiting()
                 problem.report(
                     f"the loop that {job} has ended after an unexpected error ({type(error).__name__})",
                     "restart the process, and see its log for the traceback",
                     error=error,
                     # An exit or a closed client usually means that the program is ending, which needs no warning.
-                    level=logging.ERROR if is_unexpected(error) and not is_ended_by_exit else logging.INFO,
+                    level=logging.ERROR if is_unexpected(error) and not is_stopped_by_exit(error) else logging.INFO,
                 )
 
         task = start_detached(work, name=name, log_failure=False)

@@ -234,6 +234,34 @@ def test_exit_keeps_a_lock_while_a_write_that_was_interrupted_under_it_is_in_fli
         assert [key.partition("/")[0] for key in leased_keys(client)] == ["lock"]
 
 
+@pytest.mark.parametrize(
+    "member", ["Partitioner(kv, 'stock', 2)", "Topic(kv, 'orders').consume('billing')"], ids=["partitioner", "consumer"]
+)
+def test_exit_with_an_open_group_member_logs_no_error(endpoint: str, namespace: str, member: str):
+    """The exit revokes the member's lease, and then ends its attempt to rejoin."""
+    program = f"""
+        import asyncio
+        from recipes.client.event_loops import background
+        from recipes.sync import Client, Partitioner, Topic
+
+        kv = Client({endpoint!r}, namespace={namespace!r}, timeout=60)
+        member = {member}.open()
+        tasks = asyncio.all_tasks(background.background_loop())
+        [membership] = [task for task in tasks if task.get_name().startswith("recipes-partitioner")]
+
+        class SlowCleanup:
+            async def end(self):
+                while not membership.done():
+                    await asyncio.sleep(0.01)
+
+        cleanup = SlowCleanup()
+        background.close_at_exit(cleanup)
+        background.STOP_SECONDS_MAX = {SECONDS_MAX}
+    """
+    done = subprocess.run([sys.executable, "-c", dedent(program)], capture_output=True, text=True, timeout=SECONDS_MAX)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_exit_with_an_open_registration_logs_no_error(endpoint: str, namespace: str):
     """The exit revokes the registration's lease, and then ends its attempt to register again."""
     program = f"""
