@@ -19,7 +19,7 @@ _ALL_SECRET: tuple[Path, ...] = ((),)
 
 
 class RedactedError(Exception):
-    """Replaces an exception that quotes a secret. Its text is that exception's traceback, without the secret."""
+    """Replaces an exception that may quote a secret. It shows that exception's traceback, without the secret."""
 
 
 def redacted(error: BaseException, secrets: Iterable[str]) -> BaseException:
@@ -27,6 +27,12 @@ def redacted(error: BaseException, secrets: Iterable[str]) -> BaseException:
     text = "".join(traceback.format_exception(error)).rstrip()
     scrubbed = without_secrets(text, secrets)
     return error if scrubbed == text else RedactedError(f"secrets were removed from this error:\n{scrubbed}")
+
+
+def without_text(error: BaseException) -> BaseException:
+    """Return the exception to log if the secrets are unknown: it has only the error's type and traceback."""
+    text = f"the text of this {type(error).__name__} was removed, because it may contain a secret"
+    return RedactedError(text).with_traceback(error.__traceback__)
 
 
 def secrets_in(value: object, paths: tuple[Path, ...], _inside: tuple[int, ...] = ()) -> Iterator[str]:

@@ -11,6 +11,7 @@ from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
 from recipes.client.event_loops.background import call_user_code
 from recipes.client.event_loops.loop_shutdown import start_later
+from recipes.config.reading.model_secrets import without_text
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -54,10 +55,13 @@ class StalledReloads:
 
     def report_failure(self, error: BaseException) -> None:
         """Report a reload that raised. Only the first of consecutive failures is logged, with its traceback."""
+        # A validator's ordinary exception rejects the version, with a redacted reason. Any other one arrives here, and
+        # may quote a secret. There is no valid model that could tell which text is secret.
+        logged = error if isinstance(error, Exception) else without_text(error)
         self._failed.report(
             f"no new version applies, because reloading raised {type(error).__name__}",
             "see the process's log for the cause; the reload is retried",
-            error=error,
+            error=logged,
         )
 
     def report_recovery(self) -> None:

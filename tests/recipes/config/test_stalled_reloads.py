@@ -96,6 +96,22 @@ def test_reload_without_a_thread_is_logged_once_and_retried(
     assert caplog.text.count("RuntimeError: can't start new thread") == 1
 
 
+@pytest.mark.parametrize("kind", [SystemExit, BaseException])
+def test_failed_reload_is_logged_without_a_secret_that_the_validator_quotes(
+    shop: Shop, caplog: pytest.LogCaptureFixture, kind: type[BaseException]
+) -> None:
+    password = "hunter2"
+
+    def log_in() -> None:
+        raise kind(f"cannot log in with {password}")
+
+    shop.on_bad_size = log_in
+    shop.store(BAD_SIZE)
+    until(lambda: f"reloading raised {kind.__name__}" in caplog.text)
+    assert "in log_in" in caplog.text
+    assert password not in caplog.text
+
+
 def test_validator_that_exits_is_a_problem_until_the_version_is_corrected(shop: Shop) -> None:
     shop.on_bad_size = sys.exit
     shop.store(BAD_SIZE)
