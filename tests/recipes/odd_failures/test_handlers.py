@@ -2,7 +2,7 @@
 
 import pytest
 
-from recipes import Queue, Topic
+from recipes import DeadLetter, Queue, Topic
 from tests.recipes.odd_failures.forms import ASYNC
 from tests.recipes.odd_failures.models import BAD, item_model
 from tests.support.waiting import eventually
@@ -23,6 +23,7 @@ class Application:
         self._faults = faults
         self._part = part
         model = item_model(faults, part)
+        retried = set()
 
         def handle_one(item: model) -> None:
             self._handle([item])
@@ -31,8 +32,13 @@ class Application:
             self._handle(items)
 
         def on_dead_letter(letter):
-            self.dead_letters.append(letter)
-            faults.trigger(part == "on_dead_letter")
+            # A hook that has failed is called again, perhaps while the next fault is tested.
+            letter_id = letter.message.id if isinstance(letter, DeadLetter) else letter.id
+            if letter_id not in retried:
+                self.dead_letters.append(letter)
+            if part == "on_dead_letter":
+                retried.add(letter_id)
+                faults.trigger()
 
         self.handle_one = form.function(handle_one)
         self.handle_many = form.function(handle_many)
