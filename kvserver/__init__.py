@@ -7,6 +7,6 @@ from __future__ import annotations
 
 from kvserver._moved_modules import MOVED, MovedModuleFinder
 
-__version__ = "0.15.0.dev0"
+__version__ = "0.15.0"
 
 MovedModuleFinder(MOVED).install()
