@@ -217,9 +217,10 @@ class Manager(_StoreManager, PubSubManager):  # type: ignore[misc]
         host = self._host.get()
         try:
             while True:
-                while host.pending:
+                if host.pending:
                     yield _decode(host.pending.popleft())
-                host.pending.extend(run(host.receive()))
+                else:
+                    host.pending.extend(run(host.receive()))
         except (SystemExit, asyncio.CancelledError):
             if is_process_exiting() and self.server.async_mode.startswith("gevent"):
                 # The exit has ended the wait. gevent would print any other exception, or raise it in the exit hook.
