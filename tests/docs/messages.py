@@ -37,7 +37,7 @@ SHOWN = re.compile(
     r"(errors\.)?((Kv|Grpc|Startup|Listen|MemberRemoved|DataDir|Database|Wal|Snapshot|StorageFailed|Refused"
     rf"|CertificateRejected|Unreachable|Command|Call)Error|{'|'.join(EXCEPTIONS)})"
 )
-COMPOSED = {"self._log_change": "member … {}", "call_listener": "{} … failed"}
+COMPOSED = {"self._log_change": "member … {}", "call_listener": "{} … failed", "call_listeners": "{} … failed"}
 """Functions that log their first argument as part of a longer message."""
 EXEMPT_ARGUMENTS = {"EXIT_BAD_ARGS", "EXIT_BAD_FEATURE", "EXIT_INVALID_INPUT", "logging.INFO", "logging.DEBUG"}
 INFORMATIONAL = (
