@@ -23,7 +23,7 @@ from kvserver.server import Server
 from kvserver.storage import Wal
 from recipes import Client, ClientError, Get, Put
 from tests.support.clusters import ClusterProcesses
-from tests.support.etcd import GenuineEtcd, newest
+from tests.support.etcd import OLD, GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 
 pytestmark = pytest.mark.slow
@@ -190,6 +190,8 @@ async def test_snapshot_duration_metrics_are_recorded_on_sender_and_receiver() -
 @pytest.mark.asyncio
 @pytest.mark.processes
 async def test_same_requests_produce_the_same_metric_series_as_on_etcd() -> None:
+    if newest() == OLD:
+        pytest.skip("etcd 3.5.1 lacks some of these metrics")
     families = ("etcd_server_request_duration", "etcd_server_range_duration", "etcd_disk_wal_write_dur", "etcd_snap_")
     found = []
     for server in (NodeProcess(), GenuineEtcd(release=newest())):
