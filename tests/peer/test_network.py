@@ -6,12 +6,14 @@ import asyncio
 import logging
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from unittest.mock import Mock, patch
 
 import pytest
 from tornado.iostream import IOStream
 
 from kvserver import limits
+from kvserver.config import address_of
 from kvserver.errors import KvError, LeaseNotFoundError, TimeoutConnectionLostError
 from kvserver.node.core import leader_calls
 from kvserver.node.core.transport import NotSentError
@@ -488,3 +490,12 @@ async def test_only_the_receipt_of_a_forwarded_write_is_delayed(monkeypatch: pyt
             await eventually(lambda: len(results) == 3)
             assert isinstance(results[0], LeaseNotFoundError)
             assert results[1:] == [b"members", b"receipt"]
+
+
+async def test_silent_connections_count_towards_the_limit_of_the_peer_port(monkeypatch, caplog) -> None:
+    monkeypatch.setattr(limits, "PEER_CONNECTIONS_MAX", 3)
+    async with cluster(1) as (member,):
+        with ExitStack() as stack:
+            for _ in range(6):
+                stack.enter_context(socket.create_connection(("127.0.0.1", address_of(member.url).port)))
+            await eventually(lambda: "limit of 3 open connections" in caplog.text)

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -116,6 +117,20 @@ async def test_deferred_request_is_dropped_when_its_connection_is_aborted(work, 
         handled = work.by_iteration.total()
         await run_ready_tasks()
         assert work.by_iteration.total() == handled < 30
+
+
+@pytest.mark.parametrize("path", PATHS)
+async def test_bug_in_a_handler_responds_with_500_and_spares_the_other_requests(caplog, path: str) -> None:
+    async with serving() as served:
+        served.node.healthy = Mock(side_effect=KeyError("a bug"))
+        statuses = []
+        for request in (b"GET /health HTTP/1.1\r\nHost: x\r\n%b\r\n", RANGE):
+            client = await served.connect()
+            await client.send(request % PATHS[path])
+            statuses.append((await client.answer()).status)
+            await client.close()
+    assert statuses == [500, 200]
+    assert "failed to handle GET /health" in caplog.text
 
 
 def three_slices(work: SlowWork) -> Slices:

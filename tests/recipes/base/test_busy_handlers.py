@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from contextvars import ContextVar
+from unittest.mock import Mock
 
 import pytest
 
@@ -119,6 +120,20 @@ def test_next_logging_call_emits_the_postponed_records_first(collect, monkeypatc
     monkeypatch.setattr(busy_handlers, "WAIT_SECONDS", SECONDS_MAX)
     call_on(background_loop(), logger.info, "two")
     assert handler.messages == ["one", "two"]
+
+
+def test_logging_call_does_not_wait_for_a_handler_that_already_has_a_backlog(collect, monkeypatch):
+    monkeypatch.setattr(busy_handlers, "RETRY_SECONDS", 3600)
+    handler = collect()
+    lock = handler.lock
+    handler.lock = Mock(wraps=lock)
+    with lock:
+        for message in "abc":
+            call_on(background_loop(), logger.info, message)
+    waits = [call.kwargs["timeout"] for call in handler.lock.acquire.call_args_list]
+    assert waits == [busy_handlers.WAIT_SECONDS, 0, 0]
+    call_on(background_loop(), logger.info, "d")
+    assert handler.messages == list("abcd")
 
 
 def test_slow_handler_on_a_loop_does_not_lock_the_other_handlers(collect):
@@ -335,6 +350,7 @@ def test_blocking_call_from_a_handler_on_a_loop_is_refused(collect, loop, wait):
             wait(asyncio.sleep(0))
 
     handler = collect(call_recipe)
-    call_on(loop(), logger.info, "one")
-    assert handler.messages == ["one"]
+    for message in "ab":
+        call_on(loop(), logger.info, message)
+    assert handler.messages == list("ab")
     assert call_on(lease_loop(), run, asyncio.sleep(0, "outside a handler")) == "outside a handler"

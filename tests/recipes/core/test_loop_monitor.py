@@ -18,6 +18,7 @@ from recipes.discovery.registration import Registration
 from recipes.jobs.cron.worker_list import WorkerList
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.service.loop_watchdog import LoopWatchdog
+from recipes.service.registration import Announcer
 from recipes.service.topics.declared_limits import DeclaredLimits
 from tests.recipes.odd_failures.faults import ERRORS, DeadlinePassed
 from tests.support.waiting import eventually, run_ready_tasks
@@ -113,6 +114,7 @@ def test_exit_ends_the_program_without_a_warning(client, loops, caplog, kind):
     [
         (HealthCheck, "run", "runs its health check"),
         (Registration, "_keep_registered", "keeps it registered"),
+        (Announcer, "_open", "registers its address"),
         (Reloader, "_resync_loop", "reads it again periodically"),
         (_LayerRecord, "_maintain", "lists this process as a reader"),
         (Shard, "_read_revived", "reads retried dead letters"),

@@ -171,6 +171,11 @@ def test_invalid_fixed_shares_are_rejected(shares: Any) -> None:
         VersionSplit(shares)
 
 
+def test_error_for_a_share_above_100_names_its_version() -> None:
+    with pytest.raises(ValueError, match=r"^shares\['2'\]"):
+        VersionSplit({"1": 0, "2": 100.5})
+
+
 def test_shares_may_add_up_to_100_with_rounding_errors() -> None:
     # As floats, these add up to slightly more than 100.
     assert percents(VersionSplit({"2": 0.4, "3": 32.2, "4": 67.4}), fleet("1234")).keys() == {"2", "3", "4"}
@@ -243,9 +248,9 @@ def test_pick_without_a_key_does_not_scan_1000_instances(inner: Callable[[], Str
             reads += 1
             return super().__getattribute__(name)
 
-    instances = candidates((Counted("s", f"{n:04}", "h:1", {"zone": "a"}, version=str(n % 5)) for n in range(1000)), 0)
-    split = VersionSplit(lambda: dict.fromkeys("1234", 20), inner())
-    assert len({split.pick(instances, {}).version for _ in range(100)}) == 5
+    instances = candidates((Counted("s", f"{n:04}", "h:1", {"zone": "a"}, version=str(n % 8)) for n in range(1000)), 0)
+    split = VersionSplit(lambda: dict.fromkeys("1234567", 12.5), inner())
+    assert len({split.pick(instances, {}).version for _ in range(100)}) == 8
     reads = 0
     for _ in range(100):
         split.pick(instances, {})

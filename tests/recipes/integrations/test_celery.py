@@ -278,10 +278,13 @@ def test_two_celery_beats_send_backend_cleanup_once(fleet: Fleet) -> None:
     assert fleet.advance(16 * HOUR, first, second) == ["celery.backend_cleanup"]
 
 
-def test_celery_beat_keeps_sending_despite_a_bad_record_or_schedule(fleet: Fleet, store: Client) -> None:
+@pytest.mark.parametrize("error", [ZeroDivisionError(), UnavailableError("another cluster is unreachable")])
+def test_celery_beat_keeps_sending_despite_a_bad_record_or_schedule(
+    fleet: Fleet, store: Client, error: Exception
+) -> None:
     class Broken(schedule):
         def is_due(self, last_run_at: datetime) -> None:
-            raise ZeroDivisionError
+            raise error
 
     store.put("poll", "not a record")
     scheduler = fleet.start({"broken": Broken(1), "poll": 60})

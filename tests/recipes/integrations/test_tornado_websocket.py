@@ -138,6 +138,16 @@ async def test_closing_a_subscriber_leaves_the_socket_and_its_other_subscription
         assert await browser.read_message() == "wanted"
 
 
+async def test_open_socket_does_not_keep_the_tasks_of_its_closed_subscriptions(kv):
+    subscriber = Topic(kv, "lobby").subscribe()
+    async with site_with(lambda socket, _: socket.listen(subscriber, socket.write_message)) as site:
+        await site.join()
+        tasks = site.sockets[0]._ServiceWebSocket__tasks
+        assert len(tasks) == 1
+        subscriber.close()
+        await eventually(lambda: not tasks)
+
+
 async def test_browser_that_resumes_inside_a_batch_misses_nothing(kv):
     topic = Topic(kv, "lobby")
 
