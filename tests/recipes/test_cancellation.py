@@ -10,6 +10,7 @@ import pytest
 
 from recipes import Client, ConfigConflictError, ConfigStore, HotConfig, Registry, Session, Topic
 from tests.recipes.cancellation import Moment, at_every_await
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.asyncio
 
@@ -65,6 +66,8 @@ async def test_recipe_open_cancelled_at_any_await_leaves_no_lease_watch_or_task(
 
     await at_every_await(run, check, moment=moment, unless_done=close)
     await kv.get("a round trip")
+    # The client may still be opening its connection for lease renewals, and that task is not the recipe's.
+    await kv._core.keepalives(own_thread=False)._channel.connection(SECONDS_MAX)
     # The client's own tasks stay until it is closed.
     left = {task for task in asyncio.all_tasks() - tasks if not task.done() and task.get_name() not in CLIENT}
     assert not left
