@@ -280,7 +280,7 @@ def test_two_celery_beats_send_backend_cleanup_once(fleet: Fleet) -> None:
 
 @pytest.mark.parametrize("error", [ZeroDivisionError(), UnavailableError("another cluster is unreachable")])
 def test_celery_beat_keeps_sending_despite_a_bad_record_or_schedule(
-    fleet: Fleet, store: Client, error: Exception
+    fleet: Fleet, store: Client, caplog: pytest.LogCaptureFixture, error: Exception
 ) -> None:
     class Broken(schedule):
         def is_due(self, last_run_at: datetime) -> None:
@@ -289,6 +289,8 @@ def test_celery_beat_keeps_sending_despite_a_bad_record_or_schedule(
     store.put("poll", "not a record")
     scheduler = fleet.start({"broken": Broken(1), "poll": 60})
     assert fleet.advance(60, scheduler) == ["poll"]
+    logged = {record.exc_info[1] for record in caplog.records if record.exc_info}
+    assert error in {one.__cause__ or one for one in logged}
 
 
 def test_celery_beats_with_different_names_do_not_share_entries(fleet: Fleet, store: Client) -> None:
