@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tests.bench.markdown import cells, row
+from tests.bench.figures import geometric_mean
+from tests.bench.markdown import cells, number, row
 
 SHOWN_COLUMNS = {"coordination": 5, "peers": 5, "outbox-drain": 3, "round-trips": 2}
 """The later columns of these tables hold CPU use or an earlier release. Only the benchmark itself prints them."""
@@ -37,11 +38,24 @@ def _by_label(text: str) -> dict[tuple[str, int], list[str]]:
     return found
 
 
+def _mean_of_column(lines: list[list[str]], column: int) -> str:
+    """Return the geometric mean of the ratios in a column."""
+    return number(geometric_mean([float(line[column]) for line in lines]), 2)
+
+
 def merge_figures(old: str, new: str) -> str:
-    """Return a table with the figures of ``new``, and with those of ``old`` where that has none."""
+    """Return a table with the figures of ``new``, and with those of ``old`` where that has none.
+
+    A geometric mean that ``new`` lacks is computed from the merged rows above it, because the old one may be stale.
+    """
     merged = _by_label(old)
     for label, line in _by_label(new).items():
-        merged[label] = [cell or kept for cell, kept in zip(line, merged.get(label, line), strict=True)]
+        earlier = merged.get(label, line)
+        if label in merged and label[0].startswith("geometric mean"):
+            above = list(merged.values())[2 : list(merged).index(label)]
+            merged[label] = [cell or (earlier[i] and _mean_of_column(above, i)) for i, cell in enumerate(line)]
+        else:
+            merged[label] = [cell or kept for cell, kept in zip(line, earlier, strict=True)]
     return "\n".join(row(line) if line else "" for line in merged.values())
 
 

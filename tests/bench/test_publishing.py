@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.bench import pages, summaries
-from tests.bench.cases import CLUSTER
+from tests.bench.cases import CLUSTER, SIX
 from tests.bench.test_pages import FACTS, run_of
 from tests.bench.workloads.rates import QUEUE_1
 
@@ -39,6 +39,14 @@ def test_a_run_on_three_members_keeps_the_figures_of_one_member() -> None:
     after = write(before, "2.0", workloads={QUEUE_1.name: {"kvserver-3": [44]}}, scope="three members")
     assert f"| {QUEUE_1.name} | 11 | | 44 | |" in after["recipes"]
     assert after["recipes"] == before["recipes"].replace("| 33 |", "| 44 |")
+
+
+def test_a_run_of_one_load_updates_the_geometric_mean_of_its_table() -> None:
+    before = pages.updated({}, pages.Runs([run_of(SIX), run_of(SIX, 3)]))
+    run = run_of(SIX[:1], 3) | {"scope": "one load"}
+    run["rows"][0]["ratio"] = 1.5 * 2**6
+    after = pages.updated(before, pages.Runs([run]))
+    assert f"| {pages.MEAN} | | | 1.50 | | | 3.00 |" in after["calls"]
 
 
 def test_the_manual_omits_a_row_until_it_is_measured() -> None:
