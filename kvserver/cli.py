@@ -23,8 +23,8 @@ from dataclasses import fields
 from typing import TYPE_CHECKING
 
 from kvserver import limits
-from kvserver.config import IGNORED, Config, Flag, UsageError
-from kvserver.config.flag_parsing import LOG_STREAMS, SECTIONS
+from kvserver.config import Config
+from kvserver.config.flag_parsing import IGNORED, LOG_STREAMS, SECTIONS, Flag, UsageError
 from kvserver.config.redaction import hide_in_arguments
 from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
 from kvserver.system.log_pipe import stream_handler

@@ -3,7 +3,7 @@
 Clients and tools select features by the etcd version, so it names a release covered by the differential tests. The
 *cluster version* is the version that all members support: ``3.7.0`` for members running 3.7.4. It never decreases; see
 ``node.core.cluster_version``. Since data format 4, versions exchanged between members carry the format as build
-metadata: ``3.7.0+4``. Earlier releases ignore the suffix, and clients never see it.
+metadata: ``3.7.0+4``. Clients never see that suffix.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PEER_VERSION = f"{ETCD_VERSION}+{DATA_FORMAT}"
 """The release that this member reports to the other members."""
 
 OLDEST_CLUSTER_VERSION = "3.5.0"
-"""The version reported by the oldest release that can share a cluster with this one."""
+"""The cluster version that applies until the leader has set one. It is that of data format 1."""
 
 
 def cluster_version_of(release: str) -> str:

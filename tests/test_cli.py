@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.cli import ConsoleFormatter, JsonFormatter, help_text, main, set_up_logging, version_text
-from kvserver.config import FLAGS
+from kvserver.config.options import FLAGS
 from kvserver.errors import StartupError
 from tests.support.processes import free_port
 

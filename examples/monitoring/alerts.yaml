@@ -68,7 +68,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is {{ $value | humanize }} writes behind."
 
-      # History that is compacted when space is short does not count. Members before 0.4.0 only report their size.
+      # History that is compacted when space is short does not count. A member of etcd reports only its size.
       - alert: KvserverSpaceLow
         expr: >-
           (kvserver_space_live_ratio{job=~"kvserver.*"}

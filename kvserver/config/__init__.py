@@ -18,56 +18,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from kvserver.config import checks, sources, tls
-from kvserver.config.flag_parsing import (
-    IGNORED,
-    STREAMS_UNLIMITED,
-    Address,
-    Flag,
-    T,
-    UsageError,
-    address_of,
-    parse_bool,
-    parse_duration,
-    parse_initial_cluster,
-    parse_text,
-    parse_unsigned,
-    parse_url,
-    parse_urls,
-    parse_words,
-)
+from kvserver.config.flag_parsing import address_of, parse_duration, parse_initial_cluster
 from kvserver.config.options import (
     DEFAULT_NAME,
     DEFAULT_PEER_URL,
-    FLAGS,
     PROGRESS_INTERVAL_SECONDS,
     RETENTION_NOT_SET,
     Options,
 )
 from kvserver.config.redaction import hide_logins
-from kvserver.config.sources import nearest
 from kvserver.errors import ConfigError
 from kvserver.security.settings import MEMBER_FILES, TlsSettings
-
-__all__ = [
-    "FLAGS",
-    "IGNORED",
-    "STREAMS_UNLIMITED",
-    "Address",
-    "Config",
-    "Flag",
-    "T",
-    "UsageError",
-    "address_of",
-    "nearest",
-    "parse_bool",
-    "parse_duration",
-    "parse_initial_cluster",
-    "parse_text",
-    "parse_unsigned",
-    "parse_url",
-    "parse_urls",
-    "parse_words",
-]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,8 +1,9 @@
 """Handle misparsed paths without losing the data that a member already stored there.
 
-Releases up to 0.2.0 parsed ``data-dir: 0123`` in YAML as ``83``. ``docker --env-file`` keeps the quotes in
-``ETCD_DATA_DIR="/data"``, giving a path under a directory named ``"``. New members are protected from both. A member
-with files at such a path keeps using them, because it would start empty at the intended path.
+A member with ``data-dir: 0123`` in its YAML file may have data in ``83``, which is that text read as an octal number.
+``docker --env-file`` keeps the quotes in ``ETCD_DATA_DIR="/data"``, giving a path under a directory named ``"``. New
+members are protected from both. A member with files at such a path keeps using them, because it would start empty at
+the intended path.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
 
     Args:
         given: The values as written.
-        formerly: The values that releases up to 0.2.0 parsed differently.
+        formerly: The values that YAML's implicit types would change, in their changed form.
         notices: Collects warnings for the operator.
 
     Raises:

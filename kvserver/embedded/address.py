@@ -10,7 +10,7 @@ import sys
 from contextlib import suppress
 from urllib.parse import quote
 
-from kvserver.config import address_of
+from kvserver.config.flag_parsing import address_of
 from kvserver.errors import StartupError
 from kvserver.system.embedded_files import EmbeddedFiles
 from kvserver.system.file_lock import is_at

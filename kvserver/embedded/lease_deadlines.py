@@ -6,8 +6,7 @@ from renewing, because it starts the next server itself.
 
 So the server appends a lease's wall-clock deadline to a file before it acknowledges a grant or a renewal. Each line is
 a JSON object that is valid by itself, and only for the next Raft term: any other server in between may have renewed
-the leases. A lease without a line gets its TTL again. An exit for lack of users leaves a single line, which is the
-format of release 0.5.0.
+the leases. A lease without a line gets its TTL again. An exit for lack of users leaves a single line.
 
 The page cache survives the process. Against a power loss, which also ends every holder, the file is synced only when a
 deadline has moved by more than ``limits.LEASE_GRACE_SECONDS``.

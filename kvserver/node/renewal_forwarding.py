@@ -4,13 +4,13 @@ One batch is in flight at a time, and names each lease once, so a client that re
 load on the leader. A renewal never joins a call in flight, which the leader may have served before it was sent.
 
 A batch must not wait for the log, or one lease would delay all others. So the leader skips such a lease, and it gets a
-call of its own. So does every lease while the leader is of a release without batches.
+call of its own.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import islice
 
@@ -48,7 +48,6 @@ class RenewalForwarder:
         self._is_batch_in_flight = False
         self._behind_own_call: dict[int, list[Renewed]] = {}
         """For each lease with a call of its own in flight, the renewals that have arrived since."""
-        self._term_without_batches = -1
 
     def renew(self, lease_id: int, done: Renewed) -> None:
         """Renew a lease on the leader, which may be this member. Hot: called once per renewal on a follower."""
@@ -61,15 +60,12 @@ class RenewalForwarder:
             self._send_batch()
 
     def _send_batch(self) -> None:
-        term = self._engine.raft.term
         while self._queued and not self._is_batch_in_flight:
             batch = {}
             for lease_id in list(islice(self._queued, limits.RENEWAL_BATCH_LEASES_MAX)):
                 waiters = self._queued.pop(lease_id)
                 if lease_id in self._behind_own_call:
                     self._behind_own_call[lease_id] += waiters
-                elif term == self._term_without_batches:
-                    self._send_alone(lease_id, waiters)
                 else:
                     batch[lease_id] = waiters
             if batch:
@@ -78,14 +74,9 @@ class RenewalForwarder:
                 self._engine.ask_leader(leader_calls.LEASE_KEEP_ALIVE_BATCH, encode_numbers(batch), answered)
 
     def _batch_answered(self, batch: dict[int, list[Renewed]], result: Result) -> None:
-        outcomes: list[int | KvError]
-        if isinstance(result, errors.NotCapableError):
-            self._term_without_batches = self._engine.raft.term
-            outcomes = [SKIPPED] * len(batch)
-        elif isinstance(result, KvError):
-            outcomes = [result] * len(batch)
-        else:
-            outcomes = list(decode_numbers(whole(result)))
+        outcomes: Sequence[int | KvError] = (
+            (result,) * len(batch) if isinstance(result, KvError) else decode_numbers(whole(result))
+        )
         for (lease_id, waiters), outcome in zip(batch.items(), outcomes, strict=True):
             if outcome == SKIPPED:
                 self._send_alone(lease_id, waiters)

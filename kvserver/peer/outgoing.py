@@ -5,7 +5,7 @@ unless the connection is up. They are not queued, because Raft retransmits and a
 
 While the main connection is up, a second one carries the *urgent* traffic: lease renewals, and the small messages that
 confirm the leader for them. They would otherwise wait behind megabytes of entries in the socket buffers. Without the
-second connection, as with a peer of 0.7.0, the main one carries everything.
+second connection, the main one carries everything.
 
 Reconnects use exponential backoff with jitter. The backoff is cut short when the peer connects to this member, which
 proves that it is running. A connection that had been stable is redialled immediately, because that attempt reveals
@@ -150,7 +150,7 @@ class Outgoing:
             try:
                 await self._run_urgent_link(await self._dial(url, URGENT_PATH), process_id)
             except (RefusedError, UnreachableError, StreamClosedError) as error:
-                # Releases up to 0.7.0 respond with 404. The main connection reports every other cause.
+                # The main connection fails for the same causes, and reports them.
                 log.debug("member %x accepts no connection for urgent messages: %s", self.member_id, error)
                 await asyncio.sleep(limits.PEER_REFUSED_SECONDS)
             else:

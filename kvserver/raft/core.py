@@ -758,8 +758,8 @@ class Raft:
         leader, log, commit = message.from_id, self.log, message.commit
         # Fail if the entry at `commit` is missing or has the wrong term. The leader names only entries that this member
         # has acknowledged, so either case means that the disk was reset to an older state. Without the term check, this
-        # member could commit old entries that a leader has since replaced. That check is skipped for a `log_term` of 0,
-        # which leaders of release 0.3.0 send.
+        # member could commit old entries that a leader has since replaced. A `log_term` of 0 means that the term is
+        # unknown, and skips that check.
         if commit > log.last or (commit > log.offset and message.log_term not in (0, log.term(commit))):
             raise RolledBackError(f"this member's log lacks entry {commit}, which it acknowledged to member {leader:x}")
         may_overtake = message.force

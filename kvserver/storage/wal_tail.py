@@ -5,7 +5,7 @@ Each segment vouches for its predecessor, but nothing in the log vouches for the
 one rename updates it. It sorts before the segments, so that an interrupted copy in name order includes it.
 
 The marker never claims more than is durable, and covers a segment before any write in it is acknowledged. Segments are
-preallocated, so ordinary writes do not change it. Releases up to 0.6.0 ignore the marker: it may be absent or lag.
+preallocated, so ordinary writes do not change it. In an older directory, the marker may be absent or lag.
 """
 
 from __future__ import annotations

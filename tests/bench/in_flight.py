@@ -1,6 +1,6 @@
 """``python -m tests.bench.in_flight``: the peak memory of a server with many large or stalled responses in flight.
 
-Each scenario runs on this checkout and on release 0.4.0. Exits with 1 if this checkout exceeds its memory budget.
+Each scenario runs on this checkout and on the last release. Exits with 1 if this checkout exceeds its memory budget.
 """
 
 from __future__ import annotations
@@ -121,11 +121,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.in_flight", description=__doc__)
     parser.add_argument("--only", default="", help="scenarios whose name contains this text")
     options = parser.parse_args()
-    print(f"{'peak RSS in MiB':<40} {'budget':>6} {'0.4.0':>6} {'now':>6}")
+    print(f"{'peak RSS in MiB':<40} {'budget':>6} {checkout.LATEST_VERSION:>6} {'now':>6}")
     exceeded = False
     for name, (budget_mib, _) in SCENARIOS.items():
         if options.only in name:
-            before = asyncio.run(_peak_mib(name, checkout.server(checkout.V0_4)))
+            before = asyncio.run(_peak_mib(name, checkout.server(checkout.LATEST)))
             now = asyncio.run(_peak_mib(name, (sys.executable, "-m", "kvserver")))
             print(f"{name:<40} {budget_mib:6} {before:6} {now:6}", flush=True)
             exceeded = exceeded or now > budget_mib

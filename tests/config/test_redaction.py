@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvserver.config import Config, UsageError
+from kvserver.config import Config
+from kvserver.config.flag_parsing import UsageError
 from kvserver.config.redaction import hide_in_arguments
 from kvserver.errors import ConfigError
 

@@ -18,7 +18,7 @@ from tornado.iostream import IOStream
 from kvserver import limits
 from kvserver.cluster.bootstrap.join_channel import ChannelServer, Json, NoResponseError, call
 from kvserver.cluster.bootstrap.join_tokens import JoinToken, Verifier
-from kvserver.config import address_of
+from kvserver.config.flag_parsing import address_of
 from kvserver.errors import KvError
 from kvserver.peer import codec, dial
 from kvserver.peer.connection import PeerConnection

@@ -13,7 +13,7 @@ import pytest
 from tornado.iostream import IOStream
 
 from kvserver import limits
-from kvserver.config import address_of
+from kvserver.config.flag_parsing import address_of
 from kvserver.errors import KvError, LeaseNotFoundError, TimeoutConnectionLostError
 from kvserver.node.core import leader_calls
 from kvserver.node.core.transport import NotSentError

@@ -14,7 +14,8 @@ from typing import cast
 import pytest
 import tornado
 
-from kvserver.config import Config, address_of
+from kvserver.config import Config
+from kvserver.config.flag_parsing import address_of
 from kvserver.node.core.transport import Done, Result
 from kvserver.node.service import NodeService
 from kvserver.proto.rpc_pb2 import (

@@ -11,7 +11,8 @@ import pytest
 from hpack import Decoder, Encoder
 
 from kvserver import limits
-from kvserver.config import Config, address_of
+from kvserver.config import Config
+from kvserver.config.flag_parsing import address_of
 from kvserver.server import Server
 from tests.web.support import EchoStream, Raw, Served, serving
 from tests.wire import raw

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.config import Config, address_of
+from kvserver.config import Config
+from kvserver.config.flag_parsing import address_of
 from kvserver.server import Server
 from tests.web.steps import DIFFERENT, RECORDED, STEPS, comparable, run_step
 

@@ -20,7 +20,8 @@ import uvloop
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvserver import limits
-from kvserver.config import Config, address_of
+from kvserver.config import Config
+from kvserver.config.flag_parsing import address_of
 from kvserver.proto.rpc_pb2 import PutRequest, PutResponse, RangeResponse
 from kvserver.response_budget import Charge
 from kvserver.security import credentials

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvserver.api.watch import COPIED_BYTES_MAX
-from kvserver.config import Config, address_of
+from kvserver.config import Config
+from kvserver.config.flag_parsing import address_of
 from kvserver.server import Server
 from tests.web.support import Raw
 

@@ -118,7 +118,7 @@ class MachineStatus(JsonValue):
         cluster_id: The cluster whose data it has, or 0.
         hindrance: Why it cannot bootstrap. The name is part of the wire format.
         content: Identifies the backup that it would start from, or "".
-        served: The IDs of its cluster's members that have served clients. Releases up to 0.4.0 omit it.
+        served: The IDs of its cluster's members that have served clients.
     """
 
     machine: Applicant
@@ -139,7 +139,7 @@ class MachineStatus(JsonValue):
             int(fields["cluster_id"]),
             BootstrapBlocker(fields["hindrance"]),
             str(fields["content"]),
-            tuple(map(int, fields.get("served", ()))),
+            tuple(map(int, fields["served"])),
         )
 
 

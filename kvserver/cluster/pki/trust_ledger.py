@@ -4,9 +4,7 @@
     token/<id>           the verifier of each valid token
     authority/<file>     the CA certificates and revocation lists
     issued/<serial>      the holder, for revocation: clients/NAME or members/NAME, and the member ID
-    expires/<serial>     the expiry as a Unix timestamp; missing for client certificates issued by 0.3.0
-
-Releases up to 0.2.0 exit on any setting, so the first one is written only after every member confirms support.
+    expires/<serial>     the expiry as a Unix timestamp; some stored client certificates have none
 
 After a restore, a certificate can be revoked by name only if it was issued before the last ``kvserver cert save``, or
 if a machine renewed its own from such a certificate.
@@ -14,19 +12,14 @@ if a machine renewed its own from such a certificate.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Iterable, Mapping
-from functools import partial
 from urllib.parse import quote
 
-from kvserver import errors
 from kvserver.cluster.bootstrap.join_tokens import Verifier
 from kvserver.cluster.ca import CLIENTS_CA, MEMBERS_CA, PUBLIC, PemFiles, only, serial_of
-from kvserver.errors import Code, KvError
-from kvserver.node.core import leader_calls, log_records
+from kvserver.node.core import log_records
 from kvserver.node.core.engine import Engine
-from kvserver.node.core.membership import Member
 from kvserver.node.service import outcome
 from kvserver.security.cert_directory import ISSUED, Listed, expiry_of
 from kvserver.security.revocation import lineage_of, revoked_serials
@@ -121,28 +114,15 @@ class TrustLedger:
             await self.change(entries)
 
     async def begin(self, settings: Mapping[str, str | None]) -> None:
-        """Write the initial settings, unless another member has. All members must support settings."""
+        """Write the initial settings, unless another member has."""
         await self._propose({SINCE: str(int(time.time())), **settings}, {SINCE: None})
 
     async def change(self, changes: Mapping[str, str | None], expected: Mapping[str, str | None] | None = None) -> None:
         """Change settings. The arguments are those of ``log_records.encode_settings``."""
         if self.has_begun:
             await self._propose(changes, expected)
-            return
-        members = self._engine.machine.membership.members()
-        others = [member for member in members if member.member_id != self._engine.member_id]
-        if reasons := list(filter(None, await asyncio.gather(*map(self._unsupported_reason, others)))):
-            raise KvError(f"upgrade all members to this release first: {'; '.join(reasons)}", Code.FAILED_PRECONDITION)
-        await self.begin(changes)
-
-    async def _unsupported_reason(self, member: Member) -> str:
-        """Return why a member may not support settings, or "" if it does."""
-        try:
-            await outcome(partial(self._engine.transport.call, member.member_id, leader_calls.KNOWS_SETTINGS), b"")
-        except KvError as error:
-            reason = "runs an older one" if isinstance(error, errors.NotCapableError) else "does not respond"
-            return f"{member.name or member.peer_urls[0]} {reason}"
-        return ""
+        else:
+            await self.begin(changes)
 
     async def _propose(self, changes: Mapping[str, str | None], expected: Mapping[str, str | None] | None) -> None:
         encoded = log_records.encode_settings(changes, expected)

@@ -19,7 +19,7 @@ class CommitUpdates:
         self._requested_at: dict[int, int] = {}
         """The tick at which each peer last made a request on behalf of a client."""
         self._has_watchers: dict[int, bool] = {}
-        """What each follower said in its last acknowledgement. Releases up to 0.8.0 never report watchers."""
+        """Whether each follower reported watchers in its last acknowledgement."""
 
     def note_request(self, member_id: int, now: int) -> None:
         """Record that a peer has forwarded a client's request."""

@@ -169,7 +169,8 @@ class Membership:
         if single.type is ConfChangeType.ADD_LEARNER_NODE:
             learners = sum(member.is_learner for member in others)
             if is_too_old(self.cluster_version or OLDEST_CLUSTER_VERSION, MANY_LEARNERS_VERSION):
-                learners_max = LEARNERS_MAX  # the previous release rejects a second learner on apply
+                # A log from this cluster version may hold a second learner that was rejected on apply.
+                learners_max = LEARNERS_MAX
             if learners_max is not None and learners >= learners_max:
                 raise errors.TooManyLearnersError
 

@@ -594,7 +594,7 @@ class StateMachine:
             raise
 
     def _reserve_budget(self) -> Budget:
-        """Return the smallest published budget. Learners count only before data format 5, as they do in 0.4.0."""
+        """Return the smallest published budget. Learners count only for entries from before data format 5."""
         budgets = self.space.budgets
         if not knows_format_5(self.membership.cluster_version):
             return smallest(budgets.values())
@@ -714,7 +714,8 @@ class StateMachine:
                 "start the newer version, or restore a backup"
             )
         if is_too_old(version, self.membership.cluster_version):
-            return b""  # a leader on the previous release proposes its own version; never downgrade
+            # A log may hold a lower version after a higher one, but the cluster version never decreases.
+            return b""
         self.membership.cluster_version = version
         log.info("enabled capabilities for version %s", self.membership.cluster_version)
         return b""

@@ -22,16 +22,14 @@ from tests.bench.fleet.handler_scenario import HandlerScenario
 from tests.bench.fleet.handshakes import key_exchange
 from tests.bench.fleet.lost_majority import NoLeaderError, degraded_restart, network_outage
 from tests.bench.fleet.registered_scenario import RegisteredScenario
-from tests.bench.fleet.report import COMPARED_RELEASE, CURRENT, FAILURE_LABELS, Results, missed_targets, table
+from tests.bench.fleet.report import CURRENT, FAILURE_LABELS, Results, missed_targets, table
 from tests.bench.fleet.scenario import TTL_SECONDS
 from tests.cluster.namespaces import UNSHARE, become_router
 from tests.cluster.secured import SecuredCluster
-from tests.released.checkout import LATEST, LATEST_VERSION, V0_5, V0_7, checkout, server
+from tests.released.checkout import LATEST, LATEST_VERSION, checkout, server
 from tests.support.clusters import OURS, ClusterProcesses
 
-COMMITS = {CURRENT: "", LATEST_VERSION: LATEST, "0.7.0": V0_7, COMPARED_RELEASE: V0_5}
-
-RECENT_RELEASES = [release for release in COMMITS if release != COMPARED_RELEASE]
+COMMITS = {CURRENT: "", LATEST_VERSION: LATEST}
 
 KINDS = ["handlers", "registered"]
 
@@ -127,7 +125,7 @@ def restart_in_network_namespace() -> NoReturn:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--sizes", type=int, nargs="+", default=[1000], help="the numbers of instances")
-    parser.add_argument("--releases", nargs="+", choices=COMMITS, default=RECENT_RELEASES, help="whose code runs")
+    parser.add_argument("--releases", nargs="+", choices=COMMITS, default=list(COMMITS), help="whose code runs")
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, help="what to measure")
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="what the instances do")
     parser.add_argument(
@@ -143,8 +141,6 @@ def main() -> int:
     parser.add_argument("--idle-seconds", type=float, default=30, help="how long the idle fleet is measured")
     parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
-    if COMPARED_RELEASE in arguments.releases and "registered" in arguments.kinds:
-        parser.error(f"release {COMPARED_RELEASE} is only measured with --kinds handlers")
     if arguments.in_namespace:
         become_router()
     elif "outage" in arguments.rows:

@@ -1,7 +1,7 @@
 """A process that runs many instances that register, discover and read settings.
 
 It reads commands from its input: ``declare COUNT SERVICES``, ``start`` and ``expect PROBE``. It prints a line when each
-is done. It uses only the API of release 0.7.0.
+is done.
 """
 
 from __future__ import annotations

@@ -71,9 +71,6 @@ LOCK_SECONDS_MAX = TTL_SECONDS + 1
 ELECTION_SECONDS_MAX = 10
 
 COMPARED_SIZE = 1000
-COMPARED_RELEASE = "0.5.0"
-RESTART_RATIO_MAX = 0.5
-"""The time and the CPU time of a restart with :data:`COMPARED_SIZE` instances, relative to that release."""
 
 
 @dataclass
@@ -159,11 +156,6 @@ def _targets(results: Results, columns: list[Results]) -> Iterator[tuple[str, fl
             for failure in sorted(earlier.recoveries.keys() & results.recoveries.keys()):
                 label = f"{FAILURE_LABELS[failure]}: seconds until the fleet works, against {earlier.release}"
                 yield label, results.median(failure, "works"), earlier.median(failure, "works")
-        is_compared = earlier.release == COMPARED_RELEASE and earlier.size == results.size == COMPARED_SIZE
-        if is_compared and "restart" in earlier.recoveries.keys() & results.recoveries.keys():
-            for figure in ("works", "cpu"):
-                ratio = results.median("restart", figure) / earlier.median("restart", figure)
-                yield f"{RECOVERY_LABELS[figure][0]}, relative to {earlier.release}", ratio, RESTART_RATIO_MAX
     if results.costs is not None:
         smallest = min((each for each in columns if each.release == CURRENT), key=lambda each: each.size)
         assert smallest.costs is not None

@@ -237,7 +237,7 @@ class SpaceManager:
         is_mixed = not knows_format_5(self._machine.membership.cluster_version)
         disk_limits_cluster = self.is_auto and is_disk_smaller and not self._is_learner
         if is_mixed and disk_limits_cluster:
-            # Members of the previous release know no disk limit, but respect it as a quota, even a learner's.
+            # Data format 4 has no disk limit, so it is published as a quota, which counts even for a learner.
             if published is not None and not _differs(published.quota_bytes, disk_bytes):
                 disk_bytes = published.quota_bytes
             budget = budget._replace(quota_bytes=disk_bytes)

@@ -6,8 +6,8 @@ addition, and look at what a write adds permanently:
 - a txn that *ends a claim* must not grow the store. In the last part of the reserve an acknowledgement still may;
 - in the overdraft no write may grow the store, except for leased keys with their companions, updates under a guard,
   and updates by a few bytes. So the overdraft is left to work that frees space, whatever has filled the budget;
-- in the overdraft a lease may hold only a few keys. A worker of 0.4.0 keeps the claim of each failure that is rejected,
-  and goes on claiming.
+- in the overdraft a lease may hold only a few keys. Otherwise a worker that keeps claiming jobs, and never
+  releases them, would use up the overdraft.
 
 A *guard* is a leased key whose create revision the txn compares: a lock, a claim or a shard's ownership. A txn ends a
 claim if it deletes its guard. The claim's companion was admitted on credit, so deleting it frees nothing, and keeping
