@@ -66,9 +66,8 @@ var Scorer = {
     const isForContributors = page === "architecture" || page === "contributing";
     if (isForContributors && !anchor && !Scorer.coverage(index.titles[file], query)) return 1.5;
 
-    // The changelog's two pages mention everything, so they come last.
-    const isChangelog = page === "changelog" || page === "earlier-releases";
-    if (isChangelog && !Scorer.coverage(index.titles[file], query)) return 1;
+    // The changelog mentions everything, so it comes last.
+    if (page === "changelog" && !Scorer.coverage(index.titles[file], query)) return 1;
 
     // Then pages about the subject, then sections about it, then mentions. Guides come before the reference.
     const weight = isReference ? 0.4 : /^(how-to|tutorials|explanation)\//.test(page) ? 1 : 0.85;

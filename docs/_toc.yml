@@ -140,5 +140,3 @@ subtrees:
           - file: architecture
           - file: contributing
           - file: changelog
-            entries:
-              - file: earlier-releases

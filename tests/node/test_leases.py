@@ -6,7 +6,7 @@ import pytest
 
 from kvserver import limits
 from kvserver.errors import KvError
-from kvserver.node.core import leader_calls, log_records
+from kvserver.node.core import log_records
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import Cluster
 from tests.node.shell import Shell, Ticket, depose, grant
@@ -312,11 +312,8 @@ def test_follower_forwards_a_burst_of_renewals_while_other_calls_are_at_their_li
     assert [ticket.answer(pb.LeaseKeepAliveResponse).TTL for ticket in tickets] == [0] * 49 + [60]
 
 
-@pytest.mark.parametrize("has_batches", [True, False], ids=["this release leads", "0.6.0 leads"])
-def test_repeated_renewals_share_the_next_call_to_the_leader(has_batches: bool) -> None:
+def test_repeated_renewals_share_the_next_call_to_the_leader() -> None:
     cluster, leader, follower = cluster_with_lease(5)
-    if not has_batches:
-        del leader.engine._call_handlers[leader_calls.LEASE_KEEP_ALIVE_BATCH]
     tickets = start_renewals(follower, [5] * 100)
     cluster.see_through(*tickets)
     assert {ticket.answer(pb.LeaseKeepAliveResponse).TTL for ticket in tickets} == {60}

@@ -255,7 +255,7 @@ def test_follower_stops_if_the_entry_that_it_acknowledged_has_another_term(log_t
     assert node.commit_index == 0
 
 
-@pytest.mark.parametrize("log_term", [2, pytest.param(0, id="leader-of-0.3.0")])
+@pytest.mark.parametrize("log_term", [2, pytest.param(0, id="unknown-term")])
 def test_heartbeat_commits_an_entry_whose_term_matches_or_is_not_sent(log_term: int) -> None:
     node = follower(entries(1, 2, 2))
     node.step(Message(MessageType.HEARTBEAT, 1, 2, TERM, commit=2, log_term=log_term))
