@@ -7,7 +7,8 @@ with :class:`FieldType`. No other code resolves a reference or a union.
 from __future__ import annotations
 
 import difflib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from bisect import bisect
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from dataclasses import field as dataclass_field
 from functools import cached_property
@@ -22,6 +23,10 @@ Schema = Mapping[str, Json]
 
 DEPTH_MAX = 50
 """Maximum nesting depth. Deeper parts of a document are not checked."""
+
+_COMPARED_NAMES_MAX = 64
+_NEIGHBOURS = 3
+"""A larger group compares an unknown name only with its neighbours on each side, so that a check takes linear time."""
 
 ALIASES_MARK = "x-aliases"
 """Lists the other paths that a field has. JSON Schema names only one."""
@@ -336,9 +341,22 @@ class FieldType:
         elif isinstance(plain, dict) and self._groups:
             for name, value in plain.items():
                 if self._is_closed and name not in self._main_names:
-                    yield (*path, name), _closest(name, self._main_names)
+                    yield (*path, name), self._closest(name)
                 elif isinstance(value, dict | list):
                     yield from self.field(name, by_alias=False).unknown_fields(value, (*path, name))
+
+    def _closest(self, name: str) -> str:
+        """Return the declared name that is most like an unknown one, or ""."""
+        candidates = self._main_names
+        if len(candidates) > _COMPARED_NAMES_MAX:
+            # A typo leaves the start or the end of a name intact, so the right name sorts near it in one direction.
+            forward, backward = self._sorted_names
+            candidates = {*_neighbours(name, forward), *(one[::-1] for one in _neighbours(name[::-1], backward))}
+        return next(iter(difflib.get_close_matches(name, candidates, 1)), "")
+
+    @cached_property
+    def _sorted_names(self) -> tuple[list[str], list[str]]:
+        return sorted(self._main_names), sorted(name[::-1] for name in self._main_names)
 
     # validation
 
@@ -372,9 +390,7 @@ class FieldType:
                     yield Finding((*path, name), "is missing", is_certain=not self.is_raw)
             for name, inner in value.items():
                 if variant.rules_of_main_name(name) is False:
-                    yield Finding(
-                        (*path, name), no_such_field(_closest(name, variant.properties)), is_certain=not self.is_raw
-                    )
+                    yield Finding((*path, name), no_such_field(self._closest(name)), is_certain=not self.is_raw)
                 else:
                     yield from self.field(name, by_alias=False).findings(inner, (*path, name))
 
@@ -524,8 +540,9 @@ def no_such_field(meant: str) -> str:
     return "there is no such field" + (f"; did you mean {meant!r}?" if meant else "")
 
 
-def _closest(name: str, known: Collection[str]) -> str:
-    return next(iter(difflib.get_close_matches(name, known, 1)), "")
+def _neighbours(name: str, names: list[str]) -> list[str]:
+    place = bisect(names, name)
+    return names[max(place - _NEIGHBOURS, 0) : place + _NEIGHBOURS]
 
 
 def as_list(value: Json) -> list[Json]:

@@ -36,9 +36,11 @@ from recipes.config.documents.document import (
     read_document,
     redact,
     secrets_below,
+    to_plain,
     walk,
     write_document,
 )
+from recipes.config.documents.syntax import Loader
 from recipes.config.json_schema.schema import Schema, unknown_fields
 from recipes.config.json_schema.secret_fields import field_name, secret_paths
 
@@ -300,11 +302,11 @@ def _hide_in_yaml(document: str, paths: tuple[Path, ...]) -> Json:
             node.tag = "tag:yaml.org,2002:str"
             node.value = HIDDEN
 
-    root = yaml.compose(document, yaml.SafeLoader)
+    root = yaml.compose(document, Loader)
     if root is None:
         return None
     visit(root, paths)
-    return read_document(yaml.serialize(root), "yaml")
+    return to_plain(Loader("").construct_document(root))
 
 
 def _restored(edited: Json, shown: Json, stored: Json, path: Path) -> Json:
