@@ -22,6 +22,7 @@ async def answers_of_a_node(directory: Path) -> list[dict[str, object]]:
         listen_client_urls=("http://127.0.0.1:0",),
         advertise_client_urls=("http://127.0.0.1:1",),
         listen_peer_urls=(f"unix://{directory}/peer",),  # a port of its own would change the ids
+        cors=("*",),  # the default of etcd
     )
     async with Server(config) as server:
         address = address_of(server.client_url)

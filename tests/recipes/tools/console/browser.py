@@ -179,7 +179,7 @@ class Browser:
 
 
 @contextmanager
-def start() -> Iterator[Browser]:
+def start(*more_flags: str) -> Iterator[Browser]:
     """Run a browser; skip the test where there is none."""
     program = shutil.which("chromium") or shutil.which("google-chrome")
     driver = shutil.which("chromedriver")
@@ -189,7 +189,7 @@ def start() -> Iterator[Browser]:
     options.binary_location = program
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
-        for flag in (*FLAGS, f"--user-data-dir={Path(profile)}"):
+        for flag in (*FLAGS, *more_flags, f"--user-data-dir={Path(profile)}"):
             options.add_argument(flag)
         if hasattr(os, "geteuid") and os.geteuid() == 0:
             options.add_argument("--no-sandbox")  # Chromium does not start as root with it
