@@ -71,8 +71,7 @@ class TlsSettings:
         key_file: the certificate's private key.
         generated: how the node generates these two files; None if the operator supplies them.
         trusted_ca_file: the trusted CAs. If set, a server requires a client certificate.
-        client_cert_auth: authenticate a client as the user in its certificate's common name. Requires a certificate
-            even without ``trusted_ca_file``; the system CAs then apply.
+        client_cert_auth: authenticate a client as the user in its certificate's common name.
         crl_file: revocation lists, PEM or DER.
         crl_may_be_missing: allow a missing ``crl_file``, and load it once it appears.
         client_cert_file: the certificate for outgoing connections; defaults to ``cert_file``.
@@ -128,6 +127,9 @@ MEMBER_FILES = {
 
 CLIENTS_REVOKED, MEMBERS_REVOKED = "clients-ca.crl", "members-ca.crl"
 """The revocation lists that ``kvserver cert revoke`` adds to a member's folder."""
+
+AUTHORITY = "authority/"
+"""The prefix of the cluster's replicated settings that hold its CA certificates and revocation lists."""
 
 
 def client_environment(folder: Path) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import shutil
 import ssl
 from contextlib import AsyncExitStack, suppress
@@ -16,6 +17,7 @@ from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
 from kvserver.cluster.ca import Authorities, new_authorities
 from kvserver.cluster.pki import cert_renewer
 from kvserver.server import Server
+from recipes._tools.ctl.cli import main
 from tests.bbolt.stores import file_of, store_of
 from tests.cluster.machines import JoiningProcess, Machines, kvserver
 from tests.support.waiting import SECONDS_MAX, eventually
@@ -118,3 +120,28 @@ async def test_restored_cluster_revokes_certificates_renewed_after_the_backup(tm
             own = await connect(machine.port, machine.home, "admin")
             assert own
             own[1].close()
+
+
+@pytest.mark.asyncio
+async def test_restore_keeps_the_revocations_of_both_the_backup_and_the_saved_cas(tmp_path: Path) -> None:
+    older, newer, backup = tmp_path / "older", tmp_path / "newer", tmp_path / "backup.db"
+    names = ("before-backup", "after-backup", "shop")
+    with Machines(tmp_path, 1, start=False) as machines:
+        machine = machines["m1"]
+        async with Server(machine.config()):
+            for name in names:
+                await cert(machine, "client", name, "--out", tmp_path / name)
+            await cert(machine, "save", older)
+            await cert(machine, "revoke", "before-backup")
+            streams = (io.BytesIO(), io.BytesIO(), io.BytesIO())
+            assert not await asyncio.to_thread(main, ["snapshot", "save", str(backup)], *streams, machine.admin_env())
+            await cert(machine, "revoke", "after-backup")
+            await cert(machine, "save", newer)
+        for saved, admitted in ((older, ["after-backup", "shop"]), (newer, ["shop"])):
+            shutil.rmtree(machine.data_dir)
+            kvserver("restore", backup, "--authorities", saved, "--data-dir", machine.data_dir)
+            async with Server(machine.config()):
+                connections = {name: one for name in names if (one := await connect(machine.port, tmp_path / name))}
+                for _, writer in connections.values():
+                    writer.close()
+            assert list(connections) == admitted

@@ -23,9 +23,9 @@ from kvserver.node.core.engine import Engine
 from kvserver.node.service import outcome
 from kvserver.security.cert_directory import ISSUED, Listed, expiry_of
 from kvserver.security.revocation import lineage_of, revoked_serials
-from kvserver.security.settings import CLIENTS_REVOKED, MEMBERS_REVOKED
+from kvserver.security.settings import AUTHORITY, CLIENTS_REVOKED, MEMBERS_REVOKED
 
-SINCE, TOKEN, AUTHORITY, _ISSUED, _EXPIRES = "since", "token/", "authority/", "issued/", "expires/"
+SINCE, TOKEN, _ISSUED, _EXPIRES = "since", "token/", "issued/", "expires/"
 
 FORMER_MEMBER = -1
 """Placeholder for a member ID: the certificate predates a restore, so no current member uses it."""
