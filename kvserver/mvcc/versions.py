@@ -131,7 +131,7 @@ class Versions:
 
     @property
     def bumped_revisions(self) -> tuple[int, ...]:
-        """The retained revisions that restores bumped the store to."""
+        """The retained revisions that restores and forced clusters bumped the store to."""
         record = self._live.get(b"")
         if record is None:
             return ()

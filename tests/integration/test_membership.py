@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from kvserver import limits
 from tests.support.clusters import ClusterProcesses, MemberProcess
 from tests.support.etcd import Output, etcdctl
 from tests.support.processes import free_port
@@ -44,6 +45,8 @@ def test_last_member_of_a_lost_quorum_forces_a_new_cluster_that_grows_again() ->
         last.start()
         assert ctl(last, "get", "k", "--print-value-only") == "before\n"
         assert names(last) == ["m2"]
+        forced = json.loads(ctl(last, "put", "after", "1", "-w", "json"))["header"]["revision"]
+        assert forced > limits.RESTORE_BUMP_REVISIONS
         # A member of the old cluster that turns up again is told that it was removed.
         lost.start(wait=False)
         assert lost.wait_end(SECONDS_MAX) == 0
@@ -57,6 +60,11 @@ def test_last_member_of_a_lost_quorum_forces_a_new_cluster_that_grows_again() ->
         newcomer.start()
         assert ctl(newcomer, "get", "k", "--print-value-only") == "before\n"
         assert names(newcomer) == ["m2", "m4"]
+        # The flag is still set, and has no further effect.
+        last.kill()
+        last.start()
+        assert names(last) == ["m2", "m4"]
+        assert json.loads(ctl(newcomer, "get", "after", "-w", "json"))["kvs"][0]["mod_revision"] == forced
 
 
 def test_member_serves_again_after_its_peer_url_is_updated() -> None:

@@ -2,32 +2,45 @@
 
 from __future__ import annotations
 
+import errno
+import time
+from contextlib import suppress
+from itertools import count
 from random import Random
 
 import pytest
 
+from kvserver import limits
 from kvserver.config import Config
-from kvserver.errors import DataDirError
+from kvserver.errors import DataDirError, MemberFencedError, StartupError
 from kvserver.node.core import log_records
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.membership import Member, addition, removal
 from kvserver.node.start.assembly import assemble
 from kvserver.node.start.bootstrap import Identity
 from kvserver.node.start.data_dir import encode_identity
+from kvserver.node.start.revision_bump import clock_revision
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.raft import Entry, EntryType, HardState
-from kvserver.storage import Wal
-from tests.support.simfs import SimFileSystem
+from kvserver.storage import IncompleteDataError, StorageFailedError, Wal, WalOptions
+from tests.support.simfs import Fault, SimFileSystem, crash_points
 
 pytestmark = pytest.mark.slow
 
 FOUNDERS = tuple(Member(at, (f"http://h:{at}",), f"m{at}") for at in (1, 2, 3))
+SEGMENT_BYTES = 16 << 10
+
+
+@pytest.fixture(autouse=True)
+def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the disk small, because each crash point copies it."""
+    monkeypatch.setattr("kvserver.node.start.assembly.segment_bytes", lambda quota: SEGMENT_BYTES)
 
 
 def write_log(entries: list[Entry], hard_state: HardState) -> SimFileSystem:
     """Leave the data directory of member 2 as its process left it."""
     fs = SimFileSystem()
-    wal = Wal.create(fs, "/data/member/wal", encode_identity(Identity(9, 2, FOUNDERS)))
+    wal = Wal.create(fs, "/data/member/wal", encode_identity(Identity(9, 2, FOUNDERS)), WalOptions(SEGMENT_BYTES))
     assert not list(wal.replay())
     written = [(log_records.ENTRIES, payload) for payload in log_records.encode_entries(entries)] if entries else []
     wal.write([*written, (log_records.HARD_STATE, log_records.encode_hard_state(hard_state))])
@@ -126,3 +139,127 @@ def test_force_new_cluster_does_not_warn_on_a_member_that_is_already_alone(caplo
     engine = run(write_log(founding(remove(4, 3), remove(5, 1), put(6, b"received")), HardState(2, 2, 5)))
     assert engine.is_leader
     assert "forced" not in caplog.text
+
+
+def survivor() -> SimFileSystem:
+    """Return the disk of a member of three that has one committed write, and one that it has only received."""
+    fs = write_log(founding(put(4, b"committed"), put(5, b"received")), HardState(2, 3, 4))
+    run(fs, force=False)
+    return fs
+
+
+def check_forced(engine: Engine, since: float) -> None:
+    """Check that a member is alone, has all its data, and has passed the revisions that others used until ``since``."""
+    store = engine.machine.store
+    assert engine.is_leader
+    assert engine.machine.membership.removed() == [1, 3]
+    assert store.get(b"committed") is not None
+    assert store.get(b"received") is not None
+    assert store.revision >= clock_revision(since, 0)
+
+
+@pytest.mark.guarantee
+def test_force_raises_the_revision_once() -> None:
+    fs, since = survivor(), time.time()
+    revisions = set()
+    for force in (True, True, False, True):
+        engine = run(fs, force=force)
+        check_forced(engine, since)
+        revisions.add(engine.machine.store.revision)
+    assert len(revisions) == 1
+
+
+def test_force_raises_the_revision_although_the_clock_is_not_set(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "time", lambda: 0.0)
+    assert run(survivor()).machine.store.revision > limits.RESTORE_BUMP_REVISIONS
+
+
+@pytest.mark.guarantee
+def test_force_survives_a_power_loss_at_each_of_its_writes(caplog: pytest.LogCaptureFixture) -> None:
+    before, since = survivor().image(), time.time()
+    recorded = SimFileSystem(before, record=True)
+    run(recorded)
+    assert recorded.journal is not None
+    outcomes = set()
+    for _, image in crash_points(recorded.journal, before):
+        # Without the flag, the force has either happened completely or not at all.
+        engine = run(SimFileSystem(image), force=False)
+        outcomes.add(engine.is_leader)
+        if engine.is_leader:
+            check_forced(engine, since)
+        else:
+            assert (len(engine.machine.membership.members()), engine.machine.store.revision) == (3, 2)
+        check_forced(run(SimFileSystem(image)), since)
+    assert outcomes == {False, True}
+    assert "later writes are lost" not in caplog.text
+
+
+def test_force_can_be_repeated_after_an_io_error_at_each_of_its_operations() -> None:
+    before, since = survivor().image(), time.time()
+    for nth in count(1):
+        fs = SimFileSystem(before)
+        fault = fs.inject(Fault(nth, errno.EIO))
+        with suppress(StartupError, StorageFailedError, OSError):
+            assemble(Config(data_dir="/data", force_new_cluster=True), fs, Random(0))
+        if not fault.hits:
+            break
+        fs.heal()
+        fs.restart()
+        check_forced(run(fs), since)
+    assert nth > 10
+
+
+@pytest.mark.guarantee
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_loss_of_the_snapshot_of_a_force_never_lowers_the_revision(is_deleted: bool) -> None:
+    before, since = survivor().image(), time.time()
+    recorded = SimFileSystem(before, record=True)
+    run(recorded)
+    assert recorded.journal is not None
+    refusals = 0
+    for _, image in crash_points(recorded.journal, before):
+        for path in [path for path in image.files if path.endswith(".snap")]:
+            damaged = image.without(path) if is_deleted else image.with_file(path, image.files[path][:-9])
+            if run(SimFileSystem(image), force=False).is_leader:
+                with pytest.raises(IncompleteDataError, match="is missing or damaged"):
+                    run(SimFileSystem(damaged))
+                refusals += 1
+            else:
+                check_forced(run(SimFileSystem(damaged)), since)
+    assert refusals
+
+
+def regrow(fs: SimFileSystem) -> None:
+    """Add a second voter to the log of a forced member."""
+    raft = run(fs).raft
+    index = raft.last_index() + 1
+    entry = Entry(raft.term, index, EntryType.CONF_CHANGE, addition(Member(4, ("http://h:4",), "m4")).encode())
+    wal = Wal.open(fs, "/data/member/wal")
+    list(wal.replay())
+    entries = [(log_records.ENTRIES, payload) for payload in log_records.encode_entries([entry])]
+    wal.write([*entries, (log_records.HARD_STATE, log_records.encode_hard_state(HardState(raft.term, 2, index)))])
+    wal.close()
+
+
+@pytest.mark.guarantee
+@pytest.mark.parametrize("gets_join_tokens", [False, True])
+def test_forgotten_flag_is_ignored_until_a_start_without_it(gets_join_tokens: bool) -> None:
+    fs = survivor()
+    regrow(fs)
+    if gets_join_tokens:
+        fs.mkdir("/data/member/cluster")
+    for force, members in ((True, 2), (True, 2), (False, 2), (True, 1)):
+        assert len(run(fs, force=force).machine.membership.members()) == members
+
+
+def test_member_that_was_fenced_with_a_forgotten_flag_can_be_forced_again() -> None:
+    fs = survivor()
+    regrow(fs)
+    wal = Wal.open(fs, "/data/member/wal")
+    list(wal.replay())
+    wal.set_fenced(True)
+    wal.close()
+    for force in (True, False):
+        with pytest.raises(MemberFencedError):
+            run(fs, force=force)
+    assert run(fs).is_leader

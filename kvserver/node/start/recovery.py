@@ -70,7 +70,7 @@ class Recovery:
         if last is not None and last.index > last_index:
             last_index, last_term = last.index, last.term
         if fs.is_dir(snap_path):
-            self._check_end(last_index, identity.member_id, read_tail(fs, wal.directory).sequence)
+            self._check_end(last_index, last_term, identity.member_id, read_tail(fs, wal.directory).sequence)
         # A torn final batch may have lost the hard state of its entries, or the entries of its hard state. None of it
         # was acknowledged, so reconcile the hard state with the entries that remain.
         self.hard_state = HardState(
@@ -119,13 +119,16 @@ class Recovery:
             raise IncompleteDataError(join(self._snapshotter.directory, recorded.name), f"is missing or damaged: {gap}")
         raise IncompleteDataError(previous_segment, f"is missing: {gap}")
 
-    def _check_end(self, last_index: int, member_id: int, marked_segment: int) -> None:
+    def _check_end(self, last_index: int, last_term: int, member_id: int, marked_segment: int) -> None:
         """Check that no snapshot is ahead of the log of a sole voter, which receives none.
 
         If the tail marker vouches for the log, only warn: an older copy may have been restored over the directory.
         """
         ahead = self._snapshotter.newest_valid(lambda info: info.index > last_index)
         if ahead is None:
+            return
+        # A force votes in a new term, saves its snapshot, and then records it. This one was interrupted before that.
+        if ahead.term == self.hard_state.term > last_term:
             return
         voters = StateHeader.decode(next(self._snapshotter.open(ahead), b""), ahead.name).conf_state.voters
         if voters != (member_id,):

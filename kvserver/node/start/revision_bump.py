@@ -43,12 +43,21 @@ def clock_revision(now: float, revision: int) -> int:
     return int((now - limits.WALL_CLOCK_SECONDS_MIN) * limits.RESTORE_REVISIONS_PER_SECOND)
 
 
+def bump_target(now: float, revision: int) -> int:
+    """Return the revision at which a store continues that is at ``revision``, but may have lost later writes."""
+    by_clock = clock_revision(now, revision)
+    if by_clock > revision:
+        return by_clock
+    log.warning("the store's revision is ahead of this clock, so a second restore or force can repeat fencing tokens")
+    return revision + limits.RESTORE_BUMP_REVISIONS
+
+
 async def bump_revision(engine: Engine, wall_clock: Callable[[], float] = time.time) -> None:
     """Return when no bump is pending or the member has stopped; waits while the clock is clearly wrong."""
     logged = ""
     while engine.machine.is_bump_pending and not engine.is_stopped:
         now = wall_clock()
-        problem = clock_problem(now) or await _propose(engine, clock_revision(now, engine.machine.store.revision))
+        problem = clock_problem(now) or await _propose(engine, bump_target(now, engine.machine.store.revision))
         if problem:
             if problem != logged:
                 log.warning("the restore is not finished: %s", problem)
@@ -58,11 +67,6 @@ async def bump_revision(engine: Engine, wall_clock: Callable[[], float] = time.t
 
 async def _propose(engine: Engine, revision: int) -> str:
     """Propose the bump; return the error message, or an empty string on success."""
-    if revision <= engine.machine.store.revision:
-        revision = engine.machine.store.revision + limits.RESTORE_BUMP_REVISIONS
-        log.warning(
-            "the backup's revision is ahead of this clock, so restoring it a second time can repeat fencing tokens"
-        )
     try:
         await outcome(
             lambda raw, done: engine.propose(log_records.REVISION_BUMP, raw, None, done),
