@@ -181,8 +181,8 @@ kvserver_space_policy{policy} gauge 1 for the value of --space-policy.
 kvserver_space_limit_bytes{limit,member} gauge The limit that is closest to stopping writes (quota, memory or disk), and the member that sets it.
 kvserver_space_usage_ratio gauge Share of the quota, memory budget or disk limit that is used, whichever is highest.
 kvserver_space_live_ratio gauge Usage ratio excluding the history that can be compacted to free space.
-kvserver_space_rejections_total counter Writes that this member rejected for lack of space.
-kvserver_restore_revision gauge The revision that the latest restore bumped the store to, or 0.
+kvserver_space_rejections_total counter Writes that this member rejected for lack of space, or because compaction is stalled.
+kvserver_restore_revision gauge The revision that the latest restore or forced cluster bumped the store to, or 0.
 kvserver_pressure_compaction_enabled gauge 1 if history is compacted when space is short.
 kvserver_pressure_compactions_total counter Compactions that this member caused because space was short.
 kvserver_memory_budget_bytes gauge Memory that the store may take on the smallest voter; 0 if there is no limit.

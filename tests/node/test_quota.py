@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 from google.protobuf.message import Message
@@ -13,6 +14,7 @@ from kvserver import errors, limits
 from kvserver.mvcc.txn import Txn
 from kvserver.node.core import log_records
 from kvserver.node.core.membership import Member, addition, promotion, removal
+from kvserver.node.core.quota.stall_detector import STALLED, StallDetector
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import Cluster, request, running
 from tests.node.shell import MEMBER, Shell, Ticket, put, txn
@@ -137,9 +139,8 @@ def test_with_auto_compaction_off_old_revisions_fill_the_quota_until_a_client_co
     assert alarms(shell) == []
 
 
-def test_write_waiting_for_compaction_to_free_quota_fails_on_timeout_or_on_shutdown() -> None:
-    shell = member()
-    shell.machine.store.pin(1)  # as a backup does that is read slowly
+def overdue_write(shell: Shell) -> Ticket:
+    """Write until a write has to wait for a compaction that a pin holds up, and let that write time out."""
     while True:
         ticket = submit(shell, put(b"k", bytes(10_000)))
         for _ in range(100):
@@ -148,10 +149,46 @@ def test_write_waiting_for_compaction_to_free_quota_fails_on_timeout_or_on_shutd
             break
     for _ in range(shell.engine.settings.request_timeout_ticks):
         shell.ticks(settled=False)
-    assert type(ticket.result) is errors.NoSpaceError
+    return ticket
+
+
+def test_write_waiting_for_compaction_is_told_that_the_store_is_busy_or_stopped() -> None:
+    shell = member()
+    shell.machine.store.pin(1)  # as a long read does
+    assert type(overdue_write(shell).result) is errors.TooManyRequestsError
+    assert (alarms(shell), shell.engine.space.rejections, shell.engine.space.problems()) == ([], 0, [])
     ticket = submit(shell, put(b"k", bytes(10_000)))
     shell.engine.stop()
     assert type(ticket.result) is errors.StoppedError
+
+
+def test_stalled_compaction_is_reported_until_it_continues(caplog: pytest.LogCaptureFixture) -> None:
+    shell = member()
+    space = shell.engine.space
+    pin = shell.machine.store.pin(1)
+    overdue_write(shell)
+    stalled_at = shell.machine.now + limits.SPACE_STALL_SECONDS
+    while shell.machine.now < stalled_at:
+        assert (space.rejections, space.problems()) == (0, [])
+        overdue_write(shell)
+    assert type(overdue_write(shell).result) is errors.TooManyRequestsError
+    assert space.rejections > 0, "the alert KvserverSpaceRejectsWrites counts these"
+    assert space.problems() == [STALLED]
+    assert caplog.text.count(STALLED) == 1
+    assert "the store is full" not in caplog.text
+
+    shell.machine.store.unpin(pin)
+    shell.ticks(3)
+    assert space.problems() == []
+    assert accepts(shell, put(b"k", bytes(10_000)))
+
+
+def test_slow_compaction_is_never_reported_as_stalled() -> None:
+    store = Mock(removed_revision=1, removed_records=0)
+    detector = StallDetector(store)
+    for step in range(5):
+        store.removed_records += 1
+        assert not detector.note_overdue_write(step * limits.SPACE_STALL_SECONDS)
 
 
 # -- the reserve ------------------------------------------------------------------------------------------------------

@@ -21,6 +21,7 @@ from kvserver.node.core.quota import accounting
 from kvserver.node.core.quota.accounting import Budget, Usage
 from kvserver.node.core.quota.budgets import ClusterBudget, Limit, LimitKind, StoreState
 from kvserver.node.core.quota.pressure_compaction import PressureCompactor
+from kvserver.node.core.quota.stall_detector import STALLED, StallDetector
 from kvserver.node.core.quota.undo_window import UndoWindow
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.transport import Done, Propose, Result
@@ -55,7 +56,7 @@ class SpaceManager:
         is_auto: whether the policy is ``auto``.
         budgets: the limits of all members.
         is_disk_full: whether no write can succeed, because the only member's log has no room.
-        rejections: the number of writes that this member rejected for lack of space.
+        rejections: the number of writes that this member rejected for lack of space, or because compaction is stalled.
         compactions: the number of compactions that this member triggered for lack of space.
     """
 
@@ -84,6 +85,7 @@ class SpaceManager:
         """The entry kinds with a proposal in flight."""
         self._rejections_seen = 0
         self._rejected_at = 0.0
+        self._stall = StallDetector(machine.store)
         self.rejections = 0
         self.compactions = 0
 
@@ -148,8 +150,10 @@ class SpaceManager:
         return self.budgets.promotion_obstacle(learner_id) if self.is_auto else ""
 
     def problems(self) -> list[str]:
-        """Describe the limit behind the self-clearing alarm, and why this member cannot be promoted."""
+        """Describe the limit behind the alarm, a stalled compaction, and why this member cannot be promoted."""
         found = [self._obstacle] if self._obstacle else []
+        if self._stall.is_reported(self._machine.now):
+            found.append(STALLED)
         if self.is_auto and self._machine.space.alarm_member:
             found.append(self.budgets.describe(self.budgets.tightest()))
         return found
@@ -189,6 +193,11 @@ class SpaceManager:
             self._raise_lasting_alarm(f"a write of {size} bytes does not fit into --quota-backend-bytes={quota}")
         else:
             self._raise_alarm()
+
+    def note_overdue_write(self) -> None:
+        """Note that a write has waited for compaction in vain. It counts as a rejection if compaction is stalled."""
+        if self._stall.note_overdue_write(self._machine.now):
+            self.rejections += 1
 
     def relieve(self, *, urgent: bool) -> None:
         """Propose a compaction if ``pressure_compaction`` finds one due.
