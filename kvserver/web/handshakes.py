@@ -15,7 +15,14 @@ from kvserver import limits
 from kvserver.security.credentials import CertificateRejectedError, Credentials
 from kvserver.security.handshake_errors import describe_handshake_error
 from kvserver.security.secure_socket import SecureSocket
-from kvserver.web.protocols import ENCRYPTED_PORT, PEEK_BYTES, Protocol, detect_protocol, wrong_protocol_response
+from kvserver.web.protocols import (
+    ENCRYPTED_PORT,
+    MUTUAL_TLS_PORT,
+    PEEK_BYTES,
+    Protocol,
+    detect_protocol,
+    wrong_protocol_response,
+)
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +96,10 @@ class TlsAcceptor:
             if detect_protocol(received) != Protocol.TLS:
                 self._on_reject(peer, f"does not speak TLS, but {ENCRYPTED_PORT}", received[:PEEK_BYTES])
                 plain, _, _ = secure.release()
-                await linger_close(plain, wrong_protocol_response(ENCRYPTED_PORT))
+                settings = self._credentials.settings
+                requires_client_certificate = settings.trusted_ca_file and not settings.flags
+                advice = MUTUAL_TLS_PORT if requires_client_certificate else ENCRYPTED_PORT
+                await linger_close(plain, wrong_protocol_response(advice))
                 return
             await secure.handshake(limits.TLS_HANDSHAKE_SECONDS, received)
             async with asyncio.timeout(limits.TLS_HANDSHAKE_SECONDS):

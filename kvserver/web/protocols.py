@@ -14,6 +14,10 @@ PEEK_BYTES = 24
 
 PLAIN_PORT = "this port is not encrypted: use http:// in its endpoint"
 ENCRYPTED_PORT = "this port is encrypted: use https:// in its endpoint"
+MUTUAL_TLS_PORT = (
+    f"{ENCRYPTED_PORT}, with the CA certificate, a client certificate and its key "
+    "(KVCTL_CACERT, KVCTL_CERT, KVCTL_KEY); 'kvserver cert client' issues them"
+)
 
 
 class Protocol:

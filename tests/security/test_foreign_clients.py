@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import ssl
 import subprocess
@@ -62,7 +63,11 @@ def test_etcdctl_works_over_mutual_tls(node: NodeProcess, folder: Path) -> None:
 @pytest.mark.parametrize("command", ["get a", "services"])
 @pytest.mark.parametrize(
     ("scheme", "has_ca", "remedy"),
-    [("http", False, "use https://"), ("https", False, "ETCDCTL_CACERT"), ("https", True, "kvserver cert client")],
+    [
+        ("http", False, "use https://.*KVCTL_CACERT, KVCTL_CERT, KVCTL_KEY.*'kvserver cert client' issues them"),
+        ("https", False, "KVCTL_CACERT.*KVCTL_CERT and KVCTL_KEY.*kvserver cert client"),
+        ("https", True, "kvserver cert client"),
+    ],
 )
 def test_kvctl_without_tls_settings_prints_the_remedy_once(
     node: NodeProcess, folder: Path, command: str, scheme: str, has_ca: bool, remedy: str
@@ -74,7 +79,7 @@ def test_kvctl_without_tls_settings_prints_the_remedy_once(
     done = subprocess.run([*KVCTL, *command.split(), *flags], capture_output=True, text=True, timeout=60, check=False)
     first, *rest = done.stderr.splitlines()
     assert done.returncode != 0
-    assert remedy in first
+    assert re.search(remedy, first), first
     assert all(line.startswith("Error: ") for line in rest), done.stderr
 
 
