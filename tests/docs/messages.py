@@ -45,7 +45,6 @@ INFORMATIONAL = (
     "mirrored …",
     "Unknown help",
     "Invalid command",
-    "Warning: deleting every key",
     '{"level"',
 )
 """What ``kvctl`` writes to stderr although nothing has failed."""

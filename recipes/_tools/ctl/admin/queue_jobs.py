@@ -138,7 +138,7 @@ def _print_job(invocation: Invocation, queue: str | None, job_id: str) -> None:
     fields = [{"field": name, "value": value} for name, value in record.items() if value not in (None, "", {})]
     show(invocation, fields, ("field", "value"))
     if traceback:
-        invocation.line("\n" + readable(traceback, keep="\n\t"))
+        invocation.lines("\n" + traceback)
 
 
 async def _records(invocation: Invocation, client: Client, found: list[ListedJob]) -> list[Record]:

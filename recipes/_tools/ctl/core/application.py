@@ -106,7 +106,9 @@ def one_name(invocation: Invocation, what: str) -> str | None:
     words = invocation.words
     if len(words) > 1:
         problem = f"{command.name} takes at most one {what}, got {len(words)}"
-        raise bad_args(f"{problem}: {command.unknown(words[0]).rstrip()}" if command.children else problem)
+        if command.children:
+            problem += f": {command.unknown(words[0]).rstrip()}"
+        raise bad_args(*problem.split("\n"))
     return invocation.words[0] if invocation.words else None
 
 

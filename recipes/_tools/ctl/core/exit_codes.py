@@ -21,14 +21,16 @@ class CommandError(Exception):
     Args:
         code: The exit code.
         text: The error message, or None to print nothing.
+        more: Further lines of the message. A line break within a line is escaped, because it may be part of a name.
     """
 
-    def __init__(self, code: int, text: str | None) -> None:
+    def __init__(self, code: int, text: str | None, *more: str) -> None:
         super().__init__(text)
         self.code = code
         self.text = text
+        self.more = more
 
 
-def bad_args(text: str) -> CommandError:
+def bad_args(text: str, *more: str) -> CommandError:
     """Return the error for invalid arguments."""
-    return CommandError(EXIT_BAD_ARGS, text)
+    return CommandError(EXIT_BAD_ARGS, text, *more)

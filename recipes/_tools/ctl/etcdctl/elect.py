@@ -27,6 +27,7 @@ def run(invocation: Invocation) -> None:
         names, program = invocation.words, []
     if len(names) not in (1, 2):
         raise bad_args("elect takes one election name argument and an optional proposal argument")
+    invocation.check_namespace(invocation.args[0])
     client = invocation.client()
     campaigns = len(names) == 2 or owner is not None or bool(program)
     if not campaigns and not listen:

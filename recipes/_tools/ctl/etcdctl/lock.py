@@ -16,6 +16,7 @@ def run(invocation: Invocation) -> None:
     flags, program = invocation.flags, invocation.words[1:]
     if not invocation.words:
         raise bad_args("lock takes a lock name argument and an optional command to execute")
+    invocation.check_namespace(invocation.args[0])
     if "stop-on-loss" in flags.given and not flags.on("stop-on-loss"):
         flags.set("keep-running", "true")
     if flags.on("stop-on-loss") and flags.on("keep-running"):

@@ -19,6 +19,7 @@ _NO_VALUE = "put command needs 1 argument and input from stdin or 2 arguments"
 def run(invocation: Invocation) -> None:
     """Write a key."""
     request = put_request(invocation.args, invocation.flags, lambda: _stdin_value(invocation))
+    invocation.check_namespace(request.key)
     client = invocation.client()
     try:
         response = client.call("KV/Put", request, rpc_pb2.PutResponse, invocation.timeout)

@@ -24,6 +24,8 @@ def run(invocation: Invocation) -> None:
     if invocation.printer().name != "simple":
         raise invocation.printer().unsupported()
     prefix = b"".join(invocation.args[1:])
+    if prefix:
+        invocation.check_prefix_in_namespace(prefix)
     mask = SecretMask()
     old, old_revision = read_snapshot(invocation, invocation.words[0], prefix, mask)
     if other := invocation.flags.text("to"):
@@ -39,7 +41,7 @@ def run(invocation: Invocation) -> None:
             "same" if before == after else "deleted" if after is None else "new" if before is None else "changed"
         ] += 1
         if before != after:
-            invocation.line("\n".join(key_lines(key, *mask.render_change(key, before, after))))
+            invocation.lines("\n".join(key_lines(key, *mask.render_change(key, before, after))))
     summary = ", ".join(f"{count:,} {kind}" for kind, count in counts.items())
     invocation.line(f"From revision {old_revision} to {revision}: {summary}.")
 

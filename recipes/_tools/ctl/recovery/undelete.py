@@ -77,6 +77,7 @@ def _check_arguments(invocation: Invocation) -> None:
     flags = invocation.flags
     if len(invocation.words) != 1:
         raise bad_args('undelete takes one prefix; use "" for all keys')
+    invocation.check_prefix_in_namespace(invocation.args[0])
     chosen: list[str] = [name for name in ("from", "rev", "change", "before") if name in flags.given]
     for name in chosen:
         if name in ("rev", "change") and flags.number(name) < 1:
@@ -271,7 +272,7 @@ def _print_steps(invocation: Invocation, steps: Sequence[RestoreStep], mask: Sec
     for old, current, action in shown:
         if action.is_written:
             before, after = mask.render_change(old.key, None if current is None else current.value, old.value)
-            invocation.line("\n".join(key_lines(old.key, before, after)))
+            invocation.lines("\n".join(key_lines(old.key, before, after)))
         else:
             invocation.line(f"  {key_name(old.key)}")
     if len(shown) < len(steps):

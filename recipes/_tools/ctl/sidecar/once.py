@@ -94,7 +94,7 @@ def run(invocation: Invocation) -> None:
             command = kvctl_command("once", name, namespace=client.namespace)
             raise CommandError(
                 EXIT_KVCTL_FAILED,
-                f'{name!r} was started but not finished ("{command}" shows where):\n'
+                f'{name!r} was started but not finished ("{command}" shows where):',
                 "check for partial results, then rerun with --retry",
             ) from None
 

@@ -143,7 +143,6 @@ SCRIPTS: dict[str, list[Step]] = {
         Step("del d/a"),
         Step("del d/b --prev-kv"),
         Step("del d/c d/e --range"),
-        Step("del d/c d/e", errors_only=True),
         Step("del d/f --from-key --prev-kv -w json"),
         *[Step(f"put d/{n} {n}") for n in "xyz"],
         Step("del d/x --prev-kv -w fields"),

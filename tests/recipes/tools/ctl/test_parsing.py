@@ -104,7 +104,7 @@ def test_txn_lease_comparison_parses_the_id_as_hex() -> None:
 
 
 def test_get_inside_a_kvctl_txn_accepts_the_flags_of_the_standalone_get_command() -> None:
-    operation = parse_operation(b"get --prefix k --limit 3 --order=DESCEND", pytest.fail).request_range
+    operation = parse_operation(b"get --prefix k --limit 3 --order=DESCEND").request_range
     assert (operation.key, operation.range_end, operation.limit, operation.sort_order) == (b"k", b"l", 3, 2)
 
 

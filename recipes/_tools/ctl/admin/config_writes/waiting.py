@@ -20,8 +20,8 @@ NAMED_MAX = 20
 
 async def wait_until_applied(
     key: str, listing: ProcessList, seconds: float, *, allow_canary: bool
-) -> tuple[list[ReaderStatus], str]:
-    """Return the processes, and an error that names those that have not applied the version in time, or ""."""
+) -> tuple[list[ReaderStatus], list[str]]:
+    """Return the processes, and the lines of an error if any has not applied the version in time."""
     deadline = now() + seconds
     interval = POLL_SECONDS_MIN
     while True:
@@ -29,7 +29,7 @@ async def wait_until_applied(
         readers = [one.status for one in processes]
         behind = await _behind(listing, processes, allow_canary)
         if readers and not behind:
-            return readers, ""
+            return readers, []
         if now() >= deadline:
             return readers, _describe(key, readers, behind, seconds)
         await asyncio.sleep(min(interval, deadline - now()))
@@ -58,18 +58,17 @@ async def _accepts_canary(store: ConfigStore, allow_canary: bool) -> bool:
     return (allow_canary and not is_bypassed) or is_equal(store, current, staged.document)
 
 
-def _describe(key: str, readers: Sequence[ReaderStatus], behind: Sequence[ReaderStatus], seconds: float) -> str:
+def _describe(key: str, readers: Sequence[ReaderStatus], behind: Sequence[ReaderStatus], seconds: float) -> list[str]:
     if not readers:
-        return f"no process is listed for {key} after {seconds:g} s, so none is known to have applied it"
+        return [f"no process is listed for {key} after {seconds:g} s, so none is known to have applied it"]
     lines = [
-        f"\n  {one.service or 'a HotConfig'} on {one.host}, PID {one.pid}: {one.state}"
-        + (f" ({one.rejection})" if one.rejection else "")
-        for one in behind[:NAMED_MAX]
-    ]
-    more = f"\n  and {len(behind) - NAMED_MAX} more" if len(behind) > NAMED_MAX else ""
-    if any(one.state == "canary" for one in behind):
-        more += "\npromote or abort the canary rollout first"
-    return (
         f"{len(behind)} of {len(readers)} processes have not applied the active version of {key} after {seconds:g} s:"
-        f"{''.join(lines)}{more}"
-    )
+    ]
+    for one in behind[:NAMED_MAX]:
+        rejection = f" ({one.rejection})" if one.rejection else ""
+        lines.append(f"  {one.service or 'a HotConfig'} on {one.host}, PID {one.pid}: {one.state}{rejection}")
+    if len(behind) > NAMED_MAX:
+        lines.append(f"  and {len(behind) - NAMED_MAX} more")
+    if any(one.state == "canary" for one in behind):
+        lines.append("promote or abort the canary rollout first")
+    return lines

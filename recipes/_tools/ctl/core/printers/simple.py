@@ -146,7 +146,7 @@ class SimplePrinter(Printer):
         self.write(f"AuthRevision: {response.authRevision}")
 
     def user_add(self, user: str, response: rpc_pb2.AuthUserAddResponse) -> None:
-        self.write(f"User {user} created")
+        self.write(f"User {readable(user)} created")
 
     def user_get(self, user: str, response: rpc_pb2.AuthUserGetResponse) -> None:
         self.write(f"User: {readable(user)}")
@@ -157,19 +157,19 @@ class SimplePrinter(Printer):
             self.write(readable(user))
 
     def user_delete(self, user: str, response: rpc_pb2.AuthUserDeleteResponse) -> None:
-        self.write(f"User {user} deleted")
+        self.write(f"User {readable(user)} deleted")
 
     def user_change_password(self, response: rpc_pb2.AuthUserChangePasswordResponse) -> None:
         self.write("Password updated")
 
     def user_grant_role(self, user: str, role: str, response: rpc_pb2.AuthUserGrantRoleResponse) -> None:
-        self.write(f"Role {role} is granted to user {user}")
+        self.write(f"Role {readable(role)} is granted to user {readable(user)}")
 
     def user_revoke_role(self, user: str, role: str, response: rpc_pb2.AuthUserRevokeRoleResponse) -> None:
-        self.write(f"Role {role} is revoked from user {user}")
+        self.write(f"Role {readable(role)} is revoked from user {readable(user)}")
 
     def role_add(self, role: str, response: rpc_pb2.AuthRoleAddResponse) -> None:
-        self.write(f"Role {role} created")
+        self.write(f"Role {readable(role)} created")
 
     def role_get(self, role: str, response: rpc_pb2.AuthRoleGetResponse) -> None:
         self.write(f"Role {readable(role)}")
@@ -197,17 +197,17 @@ class SimplePrinter(Printer):
             self.write(readable(role))
 
     def role_delete(self, role: str, response: rpc_pb2.AuthRoleDeleteResponse) -> None:
-        self.write(f"Role {role} deleted")
+        self.write(f"Role {readable(role)} deleted")
 
     def role_grant_permission(self, role: str, response: rpc_pb2.AuthRoleGrantPermissionResponse) -> None:
-        self.write(f"Role {role} updated")
+        self.write(f"Role {readable(role)} updated")
 
     def role_revoke_permission(
         self, role: str, key: bytes, range_end: bytes, response: rpc_pb2.AuthRoleRevokePermissionResponse
     ) -> None:
-        ending = f" is revoked from role {role}".encode()
+        ending = f" is revoked from role {readable(role)}".encode()
         if not range_end:
-            self.write(b"Permission of key " + key + ending)
+            self.write(b"Permission of key " + self._listed(key) + ending)
         else:
             last = range_end + b")" if range_end != b"\0" else b"<open ended>"
-            self.write(b"Permission of range [" + key + b", " + last + ending)
+            self.write(b"Permission of range [" + self._listed(key + b", " + last) + ending)

@@ -185,6 +185,8 @@ class FileUpdater:
             self._needs_retry |= not isinstance(error, RenderError)
             names = ", ".join(str(target.destination) for target in group)
             self._invocation.eprint(f"{names} left unchanged: {error}")
+            for line in error.output if isinstance(error, InstallError) else ():
+                self._invocation.eprint(line)
             return False
         return True
 
