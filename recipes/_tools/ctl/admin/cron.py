@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from kvserver.system.textfile import readable
 from recipes._tools.ctl.admin.deletion import run_delete
 from recipes._tools.ctl.admin.namespaces import listed
 from recipes._tools.ctl.core.application import connected, is_table_on_terminal, one_name, print_json, show
@@ -68,9 +67,9 @@ def _print_runs(invocation: Invocation, job: str) -> None:
     show(invocation, rows, columns)
     if failed := next((one for one in found if one["traceback"]), None):
         invocation.line("")
-        invocation.line(readable(f"The run of {failed['time']} failed:"))
+        invocation.line(f"The run of {failed['time']} failed:")
         for line in str(failed["traceback"]).split("\n"):
-            invocation.line(readable(line))
+            invocation.line(line)
 
 
 def trigger_run(invocation: Invocation) -> None:
@@ -82,7 +81,7 @@ def trigger_run(invocation: Invocation) -> None:
     if invocation.printer().name == "json":
         print_json(invocation, {"job": job, **triggered._asdict()})
     else:
-        invocation.line(readable(triggered.message))
+        invocation.line(triggered.message)
 
 
 def delete(invocation: Invocation) -> None:

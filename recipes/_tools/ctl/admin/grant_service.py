@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from kvserver.errors import RoleNotFoundError
 from kvserver.proto.conventions import prefix_end
-from kvserver.system.textfile import readable
 from recipes._base.arguments import plain_name
 from recipes._tools.ctl.core.application import connected, show
 from recipes._tools.ctl.core.exit_codes import bad_args
@@ -47,11 +46,9 @@ def run(invocation: Invocation) -> None:
             connected(invocation, lambda client: _grant(client, role, grants))
     show(invocation, [_record(grant) for grant in grants], ("access", "keys", "needed_by"))
     for use in filter(is_unbounded, uses):
-        invocation.eprint(
-            readable(f"warning: lock {use.name} is not granted: start its name with fixed text, or add --write")
-        )
+        invocation.eprint(f"warning: lock {use.name} is not granted: start its name with fixed text, or add --write")
     if invocation.printer().name != "json":
-        invocation.line(readable("Dry run: nothing was granted" if is_dry_run else f"Role {role} updated"))
+        invocation.line("Dry run: nothing was granted" if is_dry_run else f"Role {role} updated")
 
 
 def _flagged_uses(invocation: Invocation) -> list[RecipeUse]:

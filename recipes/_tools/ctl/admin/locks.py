@@ -6,7 +6,6 @@ lists semaphores and read-write locks.
 
 from __future__ import annotations
 
-from kvserver.system.textfile import readable
 from recipes._base.kvctl_command import kvctl_command
 from recipes._tools.ctl.admin.namespaces import suggestions
 from recipes._tools.ctl.core.application import connected, one_name, show
@@ -53,7 +52,7 @@ def release(invocation: Invocation) -> None:
             hint = f"locks under it: {below}" if below else f"check the namespace, and the list: {listing}"
             raise CommandError(EXIT_ERROR, f"lock {name} is not held; {hint}")
         holder = next((one for one in holders if one.token == token), holders[0])
-        invocation.line(readable(f"{name} is held by {holder.value or holder.key} (token {holder.token})"))
+        invocation.line(f"{name} is held by {holder.value or holder.key} (token {holder.token})")
         invocation.stdout.flush()
         wanted = token or holder.token
         if not (await client.txn(when=[CreateRevision(holder.key) == wanted], then=[Delete(holder.key)])).succeeded:
@@ -96,7 +95,7 @@ def _run(invocation: Invocation, what: str, first: str, others: str, value: str)
             found = [queue for queue in found if _may_be_election(queue, prefix)]
         if prefix and not found and what == "election" and invocation.printer().name != "json":
             for hint in await _leader_hints(client, prefix):
-                invocation.eprint(readable(hint))
+                invocation.eprint(hint)
         return found, holding
 
     found, holding = connected(invocation, read)

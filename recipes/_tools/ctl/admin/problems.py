@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 
-from kvserver.system.textfile import readable
 from recipes._base.kvctl_command import kvctl_command
 from recipes._base.quantities import length, many
 from recipes._tools.ctl.admin.console import connection_of
@@ -58,7 +57,7 @@ def run(invocation: Invocation) -> None:
         invocation.line("No problems were found in what could be checked." if is_partial else "No problems were found.")
     invocation.stdout.flush()
     for note in notes:
-        invocation.eprint(readable(f"Note: {note.what}. {note.advice}"))
+        invocation.eprint(f"Note: {note.what}. {note.advice}")
     if error is not None:
         raise CommandError(EXIT_ERROR, str(error))
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from kvserver.system.textfile import readable
 from recipes._base.kvctl_command import kvctl_command
 from recipes._base.quantities import length, many, size
 from recipes._tools.ctl.admin.deletion import run_delete
@@ -62,9 +61,7 @@ def _print_dead_letters(invocation: Invocation, name: str) -> None:
         command = kvctl_command(
             "queue jobs", name, flags=["--state", "dead"], namespace=invocation.flags.text("namespace")
         )
-        invocation.eprint(
-            readable(f"These are the first {DEAD_ITEMS_MAX} dead letters. To page through all: {command}")
-        )
+        invocation.eprint(f"These are the first {DEAD_ITEMS_MAX} dead letters. To page through all: {command}")
 
 
 def retry(invocation: Invocation) -> None:
@@ -91,7 +88,7 @@ def _retry_waiting(invocation: Invocation, name: str, ids: list[str]) -> None:
         raise CommandError(
             EXIT_ERROR, f"{count} of {len(set(ids))} made due: the rest are not waiting retries of {name}"
         )
-    invocation.line(readable(f"{name}: {many(count, 'retry is', 'retries are')} due now"))
+    invocation.line(f"{name}: {many(count, 'retry is', 'retries are')} due now")
 
 
 def delete(invocation: Invocation) -> None:
@@ -108,7 +105,7 @@ def delete(invocation: Invocation) -> None:
     if invocation.printer().name == "json":
         print_json(invocation, {"queue": name, "discarded": count})
     else:
-        invocation.line(readable(f"{name}: {many(count, 'dead letter')} discarded"))
+        invocation.line(f"{name}: {many(count, 'dead letter')} discarded")
 
 
 def _row(name: str, state: QueueState, results: TaskResults, *, is_terminal: bool) -> Record:

@@ -112,7 +112,7 @@ def _print_page(invocation: Invocation, queue: str) -> None:
     is_json = invocation.printer().name == "json"
     show(invocation, records if is_json else [*map(_row, records)], COLUMNS)
     if cursor:
-        invocation.eprint(readable(f"There are more jobs: add --after {shlex.quote(cursor)}"))
+        invocation.eprint(f"There are more jobs: add --after {shlex.quote(cursor)}")
 
 
 def _print_job(invocation: Invocation, queue: str | None, job_id: str) -> None:

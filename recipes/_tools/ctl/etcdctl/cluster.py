@@ -54,7 +54,7 @@ def print_members(invocation: Invocation, response: rpc_pb2.MemberListResponse) 
         printer.table([*MEMBER_HEADER, "Role"], rows)
     else:
         for row in rows:
-            invocation.line(readable(", ".join(row)))
+            invocation.line(", ".join(row))
     print_waiting(invocation, report)
 
 

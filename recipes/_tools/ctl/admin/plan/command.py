@@ -9,7 +9,6 @@ from contextlib import ExitStack, redirect_stdout
 from dataclasses import asdict
 from typing import Any
 
-from kvserver.system.textfile import readable
 from recipes._base.quantities import many
 from recipes._tools.ctl.admin.plan.checks import make_plan
 from recipes._tools.ctl.admin.plan.findings import Finding, Plan, listed
@@ -49,7 +48,7 @@ def run(invocation: Invocation) -> None:
         print_json(invocation, record)
     else:
         for line in _lines(service.name, plan):
-            invocation.line(readable(line))
+            invocation.line(line)
     if needs_decision or (plan.warnings and invocation.flags.on("strict")):
         raise CommandError(EXIT_NEEDS_DECISION, None)
 
