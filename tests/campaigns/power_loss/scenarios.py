@@ -16,6 +16,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
+from kvserver import limits
 from kvserver.storage import OsFileSystem
 from kvserver.system.embedded_files import IDLE_VARIABLE
 from tests.campaigns.power_loss.member import Member, check_writes, encode, write_promise
@@ -137,6 +138,29 @@ def cluster(workspace: Workspace) -> Scenario:
     return Scenario(work, partial(_check_cluster, members))
 
 
+def force(workspace: Workspace) -> Scenario:
+    """One of two members is lost, and the other starts with ``--force-new-cluster``, again after the power loss."""
+    urls = [f"http://127.0.0.1:{port + 1}" for port in workspace.ports]
+    listed = f"--initial-cluster=m0={urls[0]},m1={urls[1]}"
+    flags = [(f"--name=m{number}", listed, f"--initial-advertise-peer-urls={urls[number]}") for number in (0, 1)]
+    members = [Member(workspace, *flags[0]), Member(workspace, *flags[1], number=1, data_dir=workspace.home / "lost")]
+    forced = Member(workspace, *flags[0], "--force-new-cluster")
+
+    def work() -> None:
+        _form(workspace, members)
+        for member in members:
+            member.kill()
+        forced.start().call("kv/put", key=encode(b"forced"))
+
+    def check(promised: set[Promise], rng: Random) -> None:
+        if FORMED in promised:
+            forced.start().check(promised)
+            revision = forced.call("kv/range", key=encode(b"k"))["header"]["revision"]
+            assert int(revision) > limits.RESTORE_BUMP_REVISIONS, "the force has not raised the revision"
+
+    return Scenario(work, check)
+
+
 def join(workspace: Workspace, *, is_restore: bool = False) -> Scenario:
     """Three machines bootstrap with ``--join`` and create their certificates, optionally after ``kvserver restore``."""
     token = workspace.home / "token"
@@ -255,6 +279,7 @@ SCENARIOS: dict[str, Callable[[Workspace], Scenario]] = {
     "snapshot-save": snapshot_save,
     "scheduled-backups": scheduled_backups,
     "cluster": cluster,
+    "force": force,
     "join": join,
     "join-restore": partial(join, is_restore=True),
     "embedded": embedded,
