@@ -69,8 +69,6 @@ MENTIONS = {
     "secret_mask: config history",
     # The parser of documents knows neither the key nor the namespace.
     "syntax: config set",
-    # Released output in a pipe.
-    "services: services undrain",
 }
 """The literal texts that may contain a command which takes a namespace."""
 
