@@ -45,6 +45,8 @@ INFORMATIONAL = (
     "mirrored …",
     "Unknown help",
     "Invalid command",
+    "These are the first",
+    "There are more jobs",
     '{"level"',
 )
 """What ``kvctl`` writes to stderr although nothing has failed."""
