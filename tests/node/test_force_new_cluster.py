@@ -156,6 +156,7 @@ def check_forced(engine: Engine, since: float) -> None:
     assert store.get(b"committed") is not None
     assert store.get(b"received") is not None
     assert store.revision >= clock_revision(since, 0)
+    assert store.removed_revision == store.compact_revision, "later compactions would wait for this one"
 
 
 @pytest.mark.guarantee
