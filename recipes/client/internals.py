@@ -13,13 +13,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from recipes.client.read_verifier import ExpectedRead
+from recipes.client.transport.store_identity import StoreMark
 
 if TYPE_CHECKING:
     from kvserver.proto import kv_pb2
     from recipes.client.client import Client
-    from recipes.client.types import RangeResult
+    from recipes.client.types import RangeResult, TxnResult
 
-__all__ = ["ExpectedRead", "create_revisions", "outage_note", "raw_records"]
+__all__ = ["ExpectedRead", "create_revisions", "outage_note", "raw_records", "store_mark"]
 
 
 def outage_note(client: Client) -> str:
@@ -36,3 +37,8 @@ def create_revisions(found: RangeResult) -> dict[str, int]:
     """Return the keys of a range with their create revisions. Hot path: avoids creating an object per key."""
     cut = found._cut
     return {raw.key[cut:].decode("utf-8", "surrogateescape"): raw.create_revision for raw in found._raw.kvs[:]}
+
+
+def store_mark(result: RangeResult | TxnResult) -> StoreMark:
+    """Return what a response says about the store that has sent it."""
+    return StoreMark.of(result._raw.header)

@@ -255,9 +255,10 @@ class TxnResult:
         responses: One result for each operation that ran.
     """
 
-    __slots__ = ("responses", "revision", "succeeded")
+    __slots__ = ("_raw", "responses", "revision", "succeeded")
 
     def __init__(self, raw: rpc_pb2.TxnResponse, cut: int, revision: int = 0) -> None:
+        self._raw = raw
         self.succeeded: bool = raw.succeeded
         self.revision: int = raw.header.revision or revision
         self.responses: tuple[PutResult | RangeResult | DeleteResult | TxnResult, ...] = tuple(

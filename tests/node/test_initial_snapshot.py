@@ -106,6 +106,13 @@ def test_restored_cluster_id_depends_on_the_snapshot_and_the_revision_bump(
     assert len(cluster_ids) == 3
 
 
+def test_single_member_gets_a_new_cluster_id_from_each_restore_of_one_file(
+    tmp_path: Path, snapshot: InitialSnapshot
+) -> None:
+    configs = [Config(data_dir=str(tmp_path / name)) for name in ("first", "second")]
+    assert len({make_data_dir(OsFileSystem(), one, snapshot).cluster_id for one in configs}) == 2
+
+
 def test_restore_of_a_corrupt_snapshot_fails_and_leaves_no_files(tmp_path: Path, snapshot: InitialSnapshot) -> None:
     path = Path(snapshot.path)
     data = bytearray(path.read_bytes())

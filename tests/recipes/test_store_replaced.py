@@ -23,7 +23,7 @@ from recipes import (
 )
 from recipes._core.mirror import prefix_mirror
 from recipes.client.transport import watch
-from recipes.client.transport.store_identity import VALUE_BYTES_MAX, StoreIdentity
+from recipes.client.transport.store_identity import VALUE_BYTES_MAX, StoreChange, StoreIdentity
 from recipes.testing import EmbeddedNode, FaultProxy, compact
 from tests.support.etcd import GenuineEtcd
 
@@ -210,26 +210,26 @@ async def test_client_detects_a_replaced_store_but_not_a_compacted_one_as_a_diff
         await advance(kv, 5)
         await advance(other, 2)
         identity, elsewhere = (StoreIdentity(client._core.channel) for client in (kv, other))
-        assert not await identity.is_another([b"k"])  # nothing is known yet
+        assert await identity.check([b"k"]) is StoreChange.NONE  # nothing is known yet
 
-        async def check() -> tuple[bool, bool]:
+        async def check() -> tuple[StoreChange, StoreChange]:
             elsewhere.revision, elsewhere.record = identity.revision, identity.record
-            return await identity.is_another([b"k"]), await elsewhere.is_another([b"k"])
+            return await identity.check([b"k"]), await elsewhere.check([b"k"])
 
         await identity.learn_record(b"k", b"")
         assert identity.record is not None
-        assert await check() == (False, True)
+        assert await check() == (StoreChange.NONE, StoreChange.REWOUND)
         await kv.delete("k")  # the record is gone, its revision can be read
-        assert await check() == (False, True)
+        assert await check() == (StoreChange.NONE, StoreChange.REWOUND)
         await advance(kv, 5)
         await compact(kv)  # it cannot any more: the revision alone tells
         identity.saw((await kv.range("k")).revision)
-        assert await check() == (False, True)
+        assert await check() == (StoreChange.NONE, StoreChange.REWOUND)
         await advance(other, 20)
-        assert await check() == (False, True)
+        assert await check() == (StoreChange.NONE, StoreChange.REWOUND)
 
         large = await kv.put("large", "x" * (VALUE_BYTES_MAX + 1))
         identity.forget()
         await identity.learn_record(b"large", b"")
         identity.saw(large.revision)
-        assert await check() == (False, True)
+        assert await check() == (StoreChange.NONE, StoreChange.REWOUND)

@@ -6,7 +6,14 @@ import pytest
 
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
-from recipes.client.transport.store_identity import SMALL_STORE_REVISION, VALUE_BYTES_MAX, StoreIdentity
+from recipes.client.transport.store_identity import (
+    JUMP_REVISIONS,
+    SMALL_STORE_REVISION,
+    VALUE_BYTES_MAX,
+    StoreChange,
+    StoreIdentity,
+    StoreMark,
+)
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, UnavailableError
 from tests.recipes.client.scripted import script, scripted_channel
 
@@ -20,8 +27,9 @@ def record(**changes: object) -> kv_pb2.KeyValue:
     return kv_pb2.KeyValue(**{"key": b"known", "value": b"v", "mod_revision": 7, "version": 1} | changes)
 
 
-def response(revision: int, *records: kv_pb2.KeyValue) -> bytes:
-    return rpc_pb2.RangeResponse(header=rpc_pb2.ResponseHeader(revision=revision), kvs=records).SerializeToString()
+def response(revision: int, *records: kv_pb2.KeyValue, cluster_id: int = 1) -> bytes:
+    header = rpc_pb2.ResponseHeader(cluster_id=cluster_id, revision=revision)
+    return rpc_pb2.RangeResponse(header=header, kvs=records).SerializeToString()
 
 
 def identity(*outcomes: object) -> StoreIdentity:
@@ -37,25 +45,31 @@ def requests(store: StoreIdentity) -> list[rpc_pb2.RangeRequest]:
 
 
 @pytest.mark.parametrize(
-    ("outcomes", "is_another"),
+    ("outcomes", "change"),
     [
-        pytest.param([response(10, record())], False, id="same"),
-        pytest.param([response(9, record())], True, id="lower revision"),
-        pytest.param([response(11)], True, id="no record"),
-        pytest.param([response(11, record(value=b"w"))], True, id="other value"),
-        pytest.param([response(11, record(version=2))], True, id="other version"),
-        pytest.param([ClientError(Code.OUT_OF_RANGE, "future")], True, id="future revision"),
-        pytest.param([CompactedError(), response(10)], False, id="compacted"),
-        pytest.param([CompactedError(), response(9)], True, id="compacted and lower"),
-        pytest.param([DENIED, DENIED, response(9)], True, id="denied and lower"),
-        pytest.param([DENIED] * 4, False, id="all denied"),
+        pytest.param([response(10, record())], StoreChange.NONE, id="same"),
+        pytest.param([response(9, record())], StoreChange.REWOUND, id="lower revision"),
+        pytest.param([response(11)], StoreChange.REWOUND, id="no record"),
+        pytest.param([response(11, record(value=b"w"))], StoreChange.REWOUND, id="other value"),
+        pytest.param([response(11, record(version=2))], StoreChange.REWOUND, id="other version"),
+        pytest.param([ClientError(Code.OUT_OF_RANGE, "future")], StoreChange.REWOUND, id="future revision"),
+        pytest.param([CompactedError(), response(10)], StoreChange.NONE, id="compacted"),
+        pytest.param([CompactedError(), response(9)], StoreChange.REWOUND, id="compacted and lower"),
+        pytest.param([DENIED, DENIED, response(9)], StoreChange.REWOUND, id="denied and lower"),
+        pytest.param([DENIED] * 4, StoreChange.NONE, id="all denied"),
+        pytest.param([response(10, record(), cluster_id=2)], StoreChange.RESTORED, id="other cluster"),
+        pytest.param([response(9, record(), cluster_id=2)], StoreChange.REWOUND, id="other cluster and lower"),
+        pytest.param([response(10, record(), cluster_id=0)], StoreChange.NONE, id="unknown cluster"),
+        pytest.param([CompactedError(), response(10 + JUMP_REVISIONS)], StoreChange.NONE, id="busy"),
+        pytest.param([CompactedError(), response(11 + JUMP_REVISIONS)], StoreChange.RESTORED, id="bumped"),
     ],
 )
-async def test_store_is_another_if_its_revision_is_lower_or_its_record_differs(outcomes, is_another: bool) -> None:
+async def test_check_compares_the_cluster_id_the_revision_and_the_record(outcomes, change: StoreChange) -> None:
     store = identity(*outcomes)
+    store.saw_mark(StoreMark(1, 5))
     store.saw(10, record())
     store.saw(9, record(key=b"not newer"))
-    assert await store.is_another(KEYS) is is_another
+    assert await store.check(KEYS) is change
     expected = [(b"known", 7, False), (b"known", 0, True), (b"a", 0, True), (b"b", 0, True)]
     assert [(one.key, one.revision, one.keys_only) for one in requests(store)] == expected[: len(outcomes)]
 
@@ -64,7 +78,8 @@ async def test_store_is_another_if_its_revision_is_lower_or_its_record_differs(o
 async def test_large_value_is_neither_read_nor_compared(size: int, is_compared: bool) -> None:
     store = identity(response(10, record(value=b"")))
     store.saw(10, record(value=bytes(size)))
-    assert (await store.is_another(KEYS), requests(store)[0].keys_only) == (is_compared, not is_compared)
+    assert await store.check(KEYS) is (StoreChange.REWOUND if is_compared else StoreChange.NONE)
+    assert requests(store)[0].keys_only is not is_compared
 
 
 @pytest.mark.parametrize("known", [record(), None])
@@ -73,9 +88,9 @@ async def test_outage_is_no_verdict_and_a_forgotten_store_needs_none(known, erro
     store = identity(error, response(10))
     store.saw(10, known)
     with pytest.raises(type(error)):
-        await store.is_another(KEYS)
+        await store.check(KEYS)
     store.forget()
-    assert (await store.is_another(KEYS), store.record, len(requests(store))) == (False, None, 1)
+    assert (await store.check(KEYS), store.record, len(requests(store))) == (StoreChange.NONE, None, 1)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from recipes._core.mirror.mirror_proof import MirrorProof
 from recipes._core.mirror.prefix_mirror import Mirror
 from recipes.client.internals import raw_records
 from recipes.client.pagination import PAGE_KEYS
-from recipes.client.transport.store_identity import StoreIdentity
+from recipes.client.transport.store_identity import StoreChange, StoreIdentity
 from recipes.client.txn import Delete, Put
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.discovery.interception import tasks_in, watches, watching
@@ -147,7 +147,9 @@ async def test_mirrors_converge_on_another_history_and_unaffected_ones_keep_thei
     server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0.2)
-    monkeypatch.setattr(StoreIdentity, "is_another", AsyncMock(return_value=False))  # It would notice most cases first.
+    monkeypatch.setattr(
+        StoreIdentity, "check", AsyncMock(return_value=StoreChange.NONE)
+    )  # It would notice most cases first.
     reconnected = REVISIONS - 3
     pairs = [pair_of_histories(Random(seed), reconnected) for seed in range(60)]
     old_histories, new_histories = map(list, zip(*pairs, strict=True))

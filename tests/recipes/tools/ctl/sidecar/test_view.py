@@ -11,7 +11,7 @@ import pytest
 from recipes import Client, Put, Session
 from recipes._tools.ctl.sidecar import view as module
 from recipes._tools.ctl.sidecar.view import Changes, Selection, StableView
-from recipes.client.transport.store_identity import StoreIdentity
+from recipes.client.transport.store_identity import StoreChange, StoreIdentity
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.tools.ctl.sidecar import outage
 from tests.recipes.tools.ctl.sidecar.daemons import SECONDS
@@ -78,13 +78,13 @@ async def test_service_discovery_cache_keeps_old_entries_after_a_cluster_wipe_bu
 
         await wiped.put("services/web/2", "new")
         is_listed = asyncio.Event()
-        is_another = StoreIdentity.is_another
+        check = StoreIdentity.check
 
-        async def after_listing(identity: StoreIdentity, keys: list[bytes]) -> bool:
+        async def after_listing(identity: StoreIdentity, keys: list[bytes]) -> StoreChange:
             await is_listed.wait()
-            return await is_another(identity, keys)
+            return await check(identity, keys)
 
-        monkeypatch.setattr(StoreIdentity, "is_another", after_listing)
+        monkeypatch.setattr(StoreIdentity, "check", after_listing)
         proxy.redirect(nodes[1].endpoint)
         mirror = view._mirrors[SERVICES]
         if is_listed_early:  # then the second listing shares a record with the first, as that of a backup would
