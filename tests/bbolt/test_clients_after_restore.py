@@ -44,8 +44,9 @@ async def test_client_caches_and_consumer_groups_resume_after_the_cluster_is_res
         ):
             group = asyncio.create_task(Topic(kv, "orders").consume("billing", shards=2, ttl=5).run(handle))
             publishing = asyncio.create_task(publish(before))
-            kept = Lock(kv, "kept", ttl=60)
-            kept_token = (await kept.acquire()).fencing_token
+            kept = Lock(kv, "kept", ttl=15, on_lost="event")
+            kept_held = await kept.acquire()
+            kept_token = kept_held.fencing_token
             while len(handled) < 100:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             await before.maintenance.save_snapshot(snapshot)
@@ -63,10 +64,9 @@ async def test_client_caches_and_consumer_groups_resume_after_the_cluster_is_res
                     await asyncio.wait_for(late_held.lost.wait(), SECONDS)
                     async with Lock(after, "late") as next_held:
                         assert next_held.fencing_token > late_held.fencing_token > kept_token
-                    # What was held at the backup is held still.
+                    # What was held at the backup is lost too, but stays taken until its lease has expired.
                     assert await Lock(after, "kept").try_acquire() is None
-                    assert kept.held is not None
-                    await kept.release()
+                    await asyncio.wait_for(kept_held.lost.wait(), SECONDS)
                     async with Lock(after, "kept") as next_held:
                         assert next_held.fencing_token > kept_token
                     # A view shows the store as it is now.
