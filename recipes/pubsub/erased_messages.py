@@ -1,0 +1,152 @@
+"""Reports the messages that a restore has erased. Only their publisher knows that the store had confirmed them.
+
+A client remembers its last message in each topic. When it learns that the store was replaced, from the response to a
+publish or from its watches, it asks the store for those messages. A store that was only moved still has them, or has a
+record that they were trimmed, so nothing is reported.
+"""
+
+from __future__ import annotations
+
+from weakref import WeakKeyDictionary, ref
+
+from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
+from recipes._core.problems import ProblemReporter
+from recipes.client.client import Client
+from recipes.client.core import Core
+from recipes.client.event_loops.loop_bypass import to_loop
+from recipes.client.retry import Retry
+from recipes.client.transport.store_identity import StoreMark
+from recipes.client.txn import Get
+from recipes.pubsub.keys import TopicKeys
+
+logger = get_logger(__name__)
+
+TOPICS_MAX = 1000
+"""A client remembers the topics to which it has most recently published."""
+
+PROBLEM_SECONDS = 3600.0
+"""How long the problem lasts, since nothing shows whether the messages were published again."""
+
+
+class _LastMessage:
+    """The last message that the store has confirmed in a topic."""
+
+    __slots__ = ("key", "keys", "namespace", "offset", "problem")
+
+    def __init__(self, client: Client, keys: TopicKeys) -> None:
+        self.namespace = client.namespace
+        self.keys = keys
+        self.problem = ProblemReporter(client, logger, "messages_erased", f"topic {keys.name!r}")
+        self.key = ""
+        self.offset = 0
+
+    async def check(self, core: Core) -> bool:
+        """Report the message if it was erased. Return whether the store still has it at its offset."""
+        keys = self.keys
+        client = Client(namespace=self.namespace, _core=core)
+        reads = [
+            Get(self.key, prefix=True, keys_only=True),
+            Get(keys.floor),
+            Get(keys.buckets, prefix=True, keys_only=True),
+        ]
+        found = await Retry(logger, f"topic {keys.name}").call(lambda: client.txn(then=reads))
+        if (message := found.range(0).first) is not None:
+            return message.mod_revision == self.offset
+        if keys.gone(found.range(1).first, found.range(2)) < self.offset:
+            self.problem.report(
+                "the store was restored or replaced, which erased the messages that this process published since the "
+                f"backup, up to offset {self.offset}",
+                "publish them again unless they were handled, or send them through an outbox, which does that itself",
+                seconds=PROBLEM_SECONDS,
+            )
+        return False
+
+
+class ConfirmedMessages:
+    """One client's last message in each topic. Hot: benchmark ``publish``.
+
+    Attributes:
+        mark: The cluster's ID and the highest offset.
+    """
+
+    def __init__(self, core: Core) -> None:
+        self.mark = StoreMark()
+        self._newest: _LastMessage | None = None
+        self._core = ref(core)
+        self._last: dict[tuple[bytes, str], _LastMessage] = {}  # the least recently used first
+        self._unchecked: list[_LastMessage] = []
+
+    def add(self, client: Client, keys: TopicKeys, key: str, mark: StoreMark, revision_before: int) -> bool:
+        """Remember a message, and return whether the caller must call :meth:`start_check`. Safe on any thread.
+
+        Args:
+            key: The message's key, without its metadata.
+            mark: The cluster's ID, if the response had it, and the message's offset.
+            revision_before: The highest offset before the message was sent, or 0 if it may be a duplicate.
+        """
+        is_replaced = mark.revision <= revision_before or mark.is_restored_since(self.mark)
+        if is_replaced:
+            self._set_aside()
+        if mark.revision > self.mark.revision:
+            self.mark = mark if mark.cluster_id else self.mark._replace(revision=mark.revision)
+        last = self._newest
+        if last is None or last.keys is not keys:
+            self._newest = last = self._use(client, keys)
+        if mark.revision > last.offset:
+            last.key = key
+            last.offset = mark.revision
+        return is_replaced
+
+    def _use(self, client: Client, keys: TopicKeys) -> _LastMessage:
+        """Return a topic's entry, and make it the most recently used one."""
+        topic = client.namespace, keys.name
+        messages = self._last
+        messages[topic] = last = messages.pop(topic, None) or _LastMessage(client, keys)
+        last.keys = keys
+        if len(messages) > TOPICS_MAX:
+            for oldest in list(messages)[: TOPICS_MAX // 10]:
+                messages.pop(oldest, None)
+        return last
+
+    def _set_aside(self) -> None:
+        messages, self._last = self._last, {}
+        self._unchecked += messages.values()
+        self._newest = None
+        self.mark = StoreMark()
+
+    def after_replacement(self) -> None:
+        """Check the messages so far, because a watch has found another store. Call this on the client's loop."""
+        self._set_aside()
+        self._start_task()
+
+    async def start_check(self) -> None:
+        """Ask the store, in the background, for the messages that its predecessor has confirmed."""
+        await to_loop()
+        self._start_task()
+
+    def _start_task(self) -> None:
+        messages, self._unchecked = self._unchecked, []
+        if messages and (core := self._core()) is not None:
+            core.unfinished.adopt(start_detached(_check(core, messages), name="recipes-erased", log_failure=False))
+
+
+async def _check(core: Core, messages: list[_LastMessage]) -> None:
+    for message in sorted(messages, key=lambda message: message.offset, reverse=True):
+        # A backup that has this message has all earlier writes too.
+        if await message.check(core):
+            return
+
+
+_confirmed: WeakKeyDictionary[Core, ConfirmedMessages] = WeakKeyDictionary()
+
+
+def confirmed_messages(client: Client) -> ConfirmedMessages:
+    """Return the messages that a client and its namespaced views have published."""
+    core = client._core
+    try:
+        return _confirmed[core]
+    except KeyError:
+        confirmed = _confirmed.setdefault(core, ConfirmedMessages(core))
+        core.watches.on_store_replaced = confirmed.after_replacement
+        return confirmed
