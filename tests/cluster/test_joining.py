@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import ssl
 import subprocess
@@ -21,6 +22,7 @@ from recipes.sync import Client
 from tests.cluster.machines import JoiningProcess, Machines, context_of, exported, kvserver
 from tests.integration.test_secrets import forms, stored
 from tests.support.etcd import ETCDCTL
+from tests.support.processes import NodeProcess
 from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -124,6 +126,21 @@ def test_old_join_token_cannot_create_a_cluster_but_can_start_a_restored_one_wit
         m1.start()
         assert etcdctl(m1, "get", "greeting") == "greeting\nhello\n"
         assert is_refused(m1, before)
+
+
+def test_start_without_join_refuses_a_staged_backup_and_its_advice_restores_it(tmp_path: Path) -> None:
+    with NodeProcess() as lost, Client(lost.endpoint, timeout=60) as kv:
+        kv.put("price", "2500")
+        kv.maintenance.save_snapshot(tmp_path / "backup.db")
+    data_dir = tmp_path / "restored"
+    kvserver("restore", tmp_path / "backup.db", "--data-dir", data_dir)
+    command = NodeProcess(data_dir=data_dir).command()
+    refused = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert refused.returncode == 1
+    advised = re.findall(r"--initial-snapshot=\S+backup\.db", refused.stderr)
+    for args in (advised, []):
+        with NodeProcess(data_dir=data_dir, args=args) as node, Client(node.endpoint, timeout=60) as kv:
+            assert kv.get("price").text == "2500"
 
 
 def test_command_that_salvage_prints_restores_a_cluster_with_its_certificates(tmp_path: Path) -> None:
