@@ -13,7 +13,7 @@ from shop.service import svc
 engine = create_engine(os.environ.get("DATABASE_URL", "sqlite:///shop.db"), pool_pre_ping=True)
 sessions = sessionmaker(engine)
 outbox = Outbox(svc, engine, metadata=Base.metadata)
-inbox = Inbox(svc, engine, metadata=Base.metadata, strict=True)
+inbox = Inbox(svc, engine, metadata=Base.metadata)
 
 
 @svc.resource

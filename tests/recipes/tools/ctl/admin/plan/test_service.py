@@ -288,16 +288,15 @@ async def test_missing_inbox_table_is_a_warning(site, tmp_path):
 
     engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sqlalchemy.NullPool)
     metadata = sqlalchemy.MetaData()
-    lenient = site.service()
-    Inbox(lenient, engine, metadata=metadata)
-    await site.plan(lenient, code=0)
+    svc = site.service()
+    Inbox(svc, engine, metadata=metadata)
+    await site.plan(svc, code=0)
     assert site.warnings["table_missing"]["effect"] == "the table recipes_inbox does not exist"
-    assert site.advice.keys() == {"inbox_strict"}
 
     metadata.create_all(engine)
-    decided = site.service()
-    Inbox(decided, engine, metadata=metadata, strict=False)
-    await site.plan(decided, code=0)
+    migrated = site.service()
+    Inbox(migrated, engine, metadata=metadata)
+    await site.plan(migrated, code=0)
     assert (site.warnings, site.advice) == ({}, {})
 
 
