@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from datetime import timedelta
 from typing import Any
 
 from django.apps import apps
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from recipes._base.arguments import duration
 from recipes.integrations._outbox.rows import Envelope, job_row
 from recipes.integrations.django.outbox._outbox import Outbox, has_commit_hooks
 from recipes.integrations.django.outbox._tables import APP_NAME
@@ -20,10 +22,10 @@ from recipes.sync import Service, Task
 class JobOutbox:
     """The outbox of one task backend. A job's id is also the id of its row."""
 
-    def __init__(self, service: Service, using: str, pool: str) -> None:
+    def __init__(self, service: Service, using: str, pool: str, keep: float) -> None:
         self._service = service
         self._using = using
-        self._outbox = Outbox(service, using=using, pool=pool)
+        self._outbox = Outbox(service, using=using, pool=pool, keep=keep)
 
     def enqueue(
         self, queue: Task[..., Any, str], job_id: str, call: Mapping[str, Any], on_commit: Callable[[], None]
@@ -45,7 +47,9 @@ class JobOutbox:
         return TaskResultRecord.model_validate(json.loads(payload) | {"enqueued_at": enqueued_at})
 
 
-def job_outbox(service: Service, option: object, on_commit: bool | None, pool: str) -> JobOutbox | None:
+def job_outbox(
+    service: Service, option: object, on_commit: bool | None, pool: str, keep: float | timedelta
+) -> JobOutbox | None:
     """Validate the option ``outbox``, and return the outbox that it asks for."""
     if option is False:
         return None
@@ -56,4 +60,4 @@ def job_outbox(service: Service, option: object, on_commit: bool | None, pool: s
         raise ValueError("with outbox, every job waits for the commit: remove on_commit=False")
     if apps.apps_ready and not apps.is_installed(APP_NAME):
         raise ValueError(f'outbox needs its tables: add "{APP_NAME}" to INSTALLED_APPS, and run manage.py migrate')
-    return JobOutbox(service, using, pool)
+    return JobOutbox(service, using, pool, duration("keep_outbox", keep, zero=True))

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from recipes.integrations._outbox import held_rows, monitor, relay
+from recipes.integrations._outbox import held_rows, kept_rows, monitor, relay
 from recipes.service import problem_record
 from tests.recipes.outbox.shop import Shop
 from tests.support.databases import DatabaseServer, MariaDB, PostgreSQL
@@ -51,6 +51,14 @@ def _prompt_reports(monkeypatch) -> None:
     monkeypatch.setattr(problem_record, "WRITE_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(relay, "PROBLEM_SECONDS", 0)
     monkeypatch.setattr(held_rows, "RETRY_SECONDS", 0)
+
+
+@pytest.fixture(autouse=True)
+def _kept_rows(monkeypatch, node) -> None:
+    """The tests' store stands for a real one, whose relay keeps rows. A temporary store would keep none."""
+    is_temporary = kept_rows.is_temporary
+    port = int(node.endpoint.rpartition(":")[2])
+    monkeypatch.setattr(kept_rows, "is_temporary", lambda other: other != port and is_temporary(other))
 
 
 @pytest.fixture

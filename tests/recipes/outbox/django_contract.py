@@ -27,7 +27,7 @@ from django.test.utils import CaptureQueriesContext
 from sqlalchemy import make_url
 
 from recipes.errors import RecipeError
-from recipes.integrations._outbox import ownership
+from recipes.integrations._outbox import kept_rows, ownership
 from recipes.integrations._outbox.tables import DatabaseError, MissingTableError
 from recipes.integrations.django.backend import worker_service
 from recipes.integrations.django.outbox import Inbox, Outbox
@@ -74,6 +74,12 @@ def double(number: int) -> int:
 
 def rows() -> int:
     return django.apps.apps.get_model("kvserver_outbox", "OutboxRow").objects.count()
+
+
+@pytest.fixture(autouse=True)
+def _kept_rows(monkeypatch) -> None:
+    """The store stands for a real one, whose relay keeps rows."""
+    monkeypatch.setattr(kept_rows, "is_temporary", lambda port: False)
 
 
 @pytest.fixture
@@ -139,9 +145,8 @@ def test_committed_events_and_jobs_take_effect_once_without_model_signals(svc):
     assert (claims, sent) == ([("1", True), ("1", True), ("ship 1", True, False)], [])
 
 
-def test_wiped_store_takes_over_the_table_once_the_record_is_stale(svc, monkeypatch):
+def test_wiped_store_gets_the_table_after_a_handover(svc, monkeypatch):
     monkeypatch.setattr(ownership, "is_temporary", lambda port: False)
-    monkeypatch.setattr(ownership, "FRESH_SECONDS", 3600)
     outbox = Outbox(svc)
     with svc:
         outbox.publish("orders", "1")
@@ -152,8 +157,36 @@ def test_wiped_store_takes_over_the_table_once_the_record_is_stale(svc, monkeypa
     until(lambda: [problem.kind for problem in svc.health().problems] == ["outbox_has_other_store"])
     assert rows() == 1
     with connections["default"].cursor() as cursor:
-        cursor.execute("UPDATE kvserver_outbox_id SET slot = slot - 4000 WHERE slot > 1")
+        cursor.execute("DELETE FROM kvserver_outbox_id WHERE slot < 0")
     until(lambda: not rows())
+
+
+def test_rows_that_the_store_lacks_are_relayed_again_until_they_expire(svc):
+    outbox = Outbox(svc, keep=3600)
+    with svc:
+        ids = [outbox.publish("orders", "1", key=1), outbox.publish("orders", "2", key=1, id="order-2")]
+        until(lambda: not rows())
+    for prefix in ("topics", "outboxes/"):
+        svc.client.delete(prefix, prefix=True)
+    topic = Topic(svc.client, "orders")
+    with svc:
+        until(lambda: len(topic.messages()) == 2 and not rows())
+    assert [message.publish_id for message in topic.messages()] == [ids[0], "order-2"]
+
+    with_kept = django.apps.apps.get_model("kvserver_outbox", "OutboxRow")._base_manager
+    assert with_kept.update(created_ms=F("created_ms") - 3_600_000)
+    svc.start()
+    until(lambda: not with_kept.exists())
+
+
+@pytest.mark.parametrize(("options", "kept"), [({}, 1), ({"keep_outbox": 0}, 0)])
+def test_backend_keeps_relayed_rows_unless_its_option_is_zero(options, kept):
+    with_kept = django.apps.apps.get_model("kvserver_outbox", "OutboxRow")._base_manager
+    with_kept.all().delete()
+    with configured(**options), worker("default"):
+        double.enqueue(1)
+        until(lambda: not rows())
+    assert with_kept.count() == kept
 
 
 def test_handler_that_fails_before_and_after_its_commit_takes_effect_once(svc):
@@ -200,7 +233,7 @@ def test_delay_counts_from_the_call_on_the_clock_of_the_database(svc):
 
 @pytest.mark.parametrize(
     ("options", "later_outcomes", "effective_attempt"),
-    [({}, [False, False], 2), ({"strict": True}, ["the transaction was rolled back", True, False], 3)],
+    [({"strict": False}, [False, False], 2), ({}, ["the transaction was rolled back", True, False], 3)],
 )
 def test_job_that_is_nacked_in_its_transaction_takes_effect_once(svc, options, later_outcomes, effective_attempt):
     inbox = Inbox(svc, **options)
@@ -241,7 +274,7 @@ def test_job_that_is_nacked_in_its_transaction_takes_effect_once(svc, options, l
 
 @pytest.mark.parametrize("ending", ["rollback", "close"])
 def test_nack_after_an_aborted_transaction_does_not_affect_the_next_one(svc, ending):
-    outbox, inbox = Outbox(svc), Inbox(svc, strict=True)
+    outbox, inbox = Outbox(svc), Inbox(svc)
     queue = Queue(svc.client, "refunds")
     queue.put("x")
     with queue.consumer(ttl=60) as consumer:
@@ -304,7 +337,12 @@ def test_missing_table_or_app_is_explained(svc):
 
 
 @pytest.mark.parametrize(
-    ("options", "text"), [({"outbox": "absent"}, "an alias in DATABASES"), ({"on_commit": False}, "remove on_commit")]
+    ("options", "text"),
+    [
+        ({"outbox": "absent"}, "an alias in DATABASES"),
+        ({"on_commit": False}, "remove on_commit"),
+        ({"keep_outbox": -1}, "keep_outbox"),
+    ],
 )
 def test_contradictory_options_are_refused(options, text):
     with configured(**options), pytest.raises(ImproperlyConfigured, match=text):

@@ -1,4 +1,4 @@
-"""A table belongs to one store: what the relay of another store does, and when it takes over."""
+"""A table belongs to one store: what the relay of another store does, and how it is handed over."""
 
 from __future__ import annotations
 
@@ -73,20 +73,55 @@ def test_other_store_takes_nothing_during_a_deploy(open_shop, url, other_node, m
 
 
 @pytest.mark.parametrize("seconds", [4000, -4000], ids=["old", "clock was set back"])
-def test_new_store_takes_over_with_a_warning_once_the_record_is_stale(
-    open_shop, sqlite_url, other_node, caplog, seconds
-):
+def test_other_store_takes_nothing_however_old_the_record_is(open_shop, sqlite_url, other_node, seconds):
+    production, laptop = open_shop(sqlite_url), open_shop(sqlite_url, endpoints=other_node.endpoint)
+    serve_once(production)
+    age_record(production, seconds)
+    production.publish("second")
+    with laptop.svc:
+        laptop.problem(OTHER_STORE)
+    assert (laptop.stored(), laptop.rows()) == ([], 1)
+
+
+def test_old_store_is_refused_after_a_handover(open_shop, sqlite_url, other_node):
     old, new = open_shop(sqlite_url), open_shop(sqlite_url, endpoints=other_node.endpoint)
     serve_once(old)
     new.publish("second")
     new.svc.start()
-    new.problem(OTHER_STORE)
-    age_record(old, seconds)
+    new.execute(new.problem(OTHER_STORE).remedy.partition("over with ")[2])
     assert new.drained() == ["second"]
-    new.wait_until_healthy()
-    assert len(warnings_with(caplog, "takes over the table")) == 1
+    until(lambda: OTHER_STORE not in new.problems())
     old.svc.start()
     old.problem(OTHER_STORE)
+
+
+@pytest.mark.processes
+def test_wiped_embedded_store_keeps_its_table_but_another_directory_is_refused(open_shop, sqlite_url, tmp_path):
+    shop, other = (open_shop(sqlite_url, endpoints=f"embedded:{tmp_path / name}") for name in ("data", "other"))
+    try:
+        serve_once(shop)
+        for prefix in ("outboxes/", "topics"):
+            shop.svc.client.delete(prefix, prefix=True)
+        shop.publish("second")
+        with other.svc:
+            other.problem(OTHER_STORE)
+        with shop.svc:
+            assert shop.drained() == ["second"]
+    finally:
+        for one, name in ((shop, "data"), (other, "other")):
+            one.close()
+            command = ["-m", "recipes._tools.ctl", f"--endpoints=embedded:{tmp_path / name}", "embedded", "stop"]
+            subprocess.run([sys.executable, *command], check=True, capture_output=True)
+
+
+def test_store_of_a_test_uses_a_table_whose_record_is_old(open_shop, sqlite_url, kv_service):  # noqa: F811
+    development, tested = open_shop(sqlite_url), open_shop(sqlite_url)
+    serve_once(development)
+    age_record(development)
+    record = id_rows(development)
+    kv_service(tested.svc, workers=True)
+    serve_once(tested)
+    assert (id_rows(tested), tested.kept_batches()) == (record, 1)
 
 
 def test_advised_statement_ends_the_wait_of_a_wiped_store(shop):
@@ -94,16 +129,16 @@ def test_advised_statement_ends_the_wait_of_a_wiped_store(shop):
     shop.svc.client.delete("outboxes/", prefix=True)
     shop.publish("second")
     shop.svc.start()
-    shop.execute(shop.problem(OTHER_STORE).remedy.partition("immediately after ")[2])
+    shop.execute(shop.problem(OTHER_STORE).remedy.partition("over with ")[2])
     assert shop.drained() == ["first", "second"]
 
 
 @pytest.mark.parametrize("is_held", [False, True])
-def test_paused_relay_moves_nothing_after_a_takeover(open_shop, sqlite_url, other_node, is_held):
+def test_paused_relay_moves_nothing_after_a_handover(open_shop, sqlite_url, other_node, is_held):
     old, new = open_shop(sqlite_url), open_shop(sqlite_url, endpoints=other_node.endpoint)
     serve_once(old)
     paused = old.transfer()
-    age_record(old)
+    old.execute("DELETE FROM recipes_outbox_id WHERE slot < 0")
     serve_once(new)
     old.publish("second")
     if is_held:
@@ -144,12 +179,17 @@ def test_renewal_does_not_wait_for_a_serializable_writer(open_shop, mariadb, mon
         until(lambda: aged not in id_rows(shop))
 
 
-def test_namespaces_that_share_a_table_do_not_compete(open_shop, sqlite_url, namespace):
-    production, staging = open_shop(sqlite_url), open_shop(sqlite_url, namespace=f"staging-{namespace}")
-    serve_once(production)
-    record = id_rows(production)
-    serve_once(staging)
-    assert (staging.stored(), id_rows(production)) == (["first"], record)
+def test_namespaces_that_share_a_table_each_keep_their_record(open_shop, sqlite_url, namespace, other_node):
+    namespaces = namespace, f"staging-{namespace}"
+    for one in namespaces:
+        shop = open_shop(sqlite_url, namespace=one)
+        serve_once(shop)
+        assert shop.stored() == ["first"]
+        age_record(shop)
+    for one in namespaces:
+        laptop = open_shop(sqlite_url, namespace=one, endpoints=other_node.endpoint)
+        with laptop.svc:
+            laptop.problem(OTHER_STORE)
 
 
 def test_user_who_may_not_write_the_record_relays_with_one_warning(open_shop, server_url, monkeypatch, caplog):
@@ -167,6 +207,7 @@ def test_user_who_may_not_write_the_record_relays_with_one_warning(open_shop, se
         administrator.publish("x")
         assert len(shop.drained()) == count
     assert (len(warnings_with(caplog, "needs INSERT and DELETE")), len(id_rows(shop))) == (1, 1)
+    assert (len(warnings_with(caplog, "cannot keep rows")), shop.kept_batches()) == (1, 0)
 
     shop.svc.stop()
     administrator.execute(f"GRANT DELETE ON recipes_outbox_id TO {account}")

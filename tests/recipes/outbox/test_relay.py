@@ -67,11 +67,11 @@ def test_declared_limits_of_a_topic_are_enforced(open_shop, sqlite_url):
     assert 100 <= len(shop.drained()) <= 200
 
 
-def test_next_relay_does_not_repeat_a_batch_that_was_stored_but_not_deleted(open_shop, sqlite_url, monkeypatch):
+def test_next_relay_does_not_repeat_a_batch_that_was_stored_but_not_retired(open_shop, sqlite_url, monkeypatch):
     shop = open_shop(sqlite_url)
     shop.publish("1", "2")
     with monkeypatch.context() as patch:
-        patch.setattr(shop.outbox._writer._tables, "delete", lambda rows: 1 / 0)
+        patch.setattr(shop.outbox._writer._tables, "replace", lambda changes: 1 / 0)
         with pytest.raises(Exception, match="ZeroDivisionError"):
             run(shop.transfer().step())
     assert (shop.stored(), shop.rows()) == (["1", "2"], 2)
@@ -90,7 +90,9 @@ def test_batch_with_a_lost_response_is_stored_once(open_shop, sqlite_url, monkey
     send = AsyncClient.txn
     delayed = []
 
-    async def lose_response(*args):
+    async def lose_response(*args, **reads):
+        if reads:
+            return await send(*args, **reads)
         delayed.append(partial(send, *args))
         if was_applied:
             await send(*args)

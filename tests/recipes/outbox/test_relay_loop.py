@@ -86,7 +86,7 @@ def test_relay_waits_only_after_a_batch_that_is_not_full(leader, clock, monkeypa
     leader.publish_without_wakeup(*"12345")
     statements = leader.record_statements()
     clock.tick()
-    assert statements[-1].startswith("DELETE")
+    assert statements[-2].startswith("DELETE")
     assert leader.stored() == list("12345")
 
 
