@@ -336,6 +336,12 @@ CAMPAIGNS = [
         needs=_DATABASES,
     ),
     Step(
+        "restore",
+        "A restore loses no event of an outbox, and leaves no worker stuck",
+        "python -m tests.campaigns.restore --restores 20 --seed 7",
+        Lane.WAITING,
+    ),
+    Step(
         "wagtail",
         "Wagtail runs on the Django backend, on PostgreSQL with `ATOMIC_REQUESTS`; with the outbox, it loses no job",
         "python -m tests.campaigns.wagtail_site",
