@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from collections import Counter
 from collections.abc import Callable, Iterable
+from enum import Enum
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from recipes import (
     Client,
     Ejection,
     Instance,
+    NoInstanceError,
     Registry,
     Rendezvous,
     RoundRobin,
@@ -22,7 +24,7 @@ from recipes import (
     ZoneFirst,
 )
 from recipes.discovery import load_balancing
-from recipes.discovery.instance_set import Candidates, candidates, without
+from recipes.discovery.instance_set import Candidates, InstanceSet, candidates, without
 from recipes.discovery.load_balancing import RandomKey, strategy_key
 
 KEYS = [f"user-{number}" for number in range(2000)]
@@ -86,6 +88,32 @@ def test_key_stays_on_its_instance_of_the_new_version_while_the_share_rises() ->
         before, on_new = on_new, {key: instance.id for key, instance in chosen.items() if instance.version == "2"}
         assert before.items() <= on_new.items()
         assert len(on_new) == pytest.approx(20 * shares["2"], abs=60)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("1.0", "2.0"), ("9.1", "10.0"), ("v1.9", "v1.10"), ("1.0-fe12ab9", "1.1-03c4d5e"), ("stable", "canary")],
+)
+def test_canary_keeps_its_keys_when_the_old_version_is_named(old: str, new: str) -> None:
+    instances = candidates((Instance("carts", one, "h:1", version=one) for one in sorted((old, new))), None)
+    for share in (10, 50, 90):
+        named_alone = keys_on(new, VersionSplit({new: share}), instances)
+        assert keys_on(new, VersionSplit({old: 100 - share, new: share}), instances) == named_alone
+
+
+def test_keys_of_two_named_commit_hashes_stay_where_release_0_15_0_put_them() -> None:
+    first, second = "1a2b3c4", "9f8e7d6"
+    instances = candidates((Instance("carts", one, "h:1", version=one) for one in (first, second)), None)
+    for share in (10, 90):
+        named_alone = keys_on(first, VersionSplit({first: share}), instances)
+        assert keys_on(first, VersionSplit({first: share, second: 100 - share}), instances) == named_alone
+
+
+@pytest.mark.parametrize("strategy", [Rendezvous(), VersionSplit({"2": 50})], ids=["rendezvous", "split"])
+def test_enum_member_goes_where_its_value_goes(strategy: Strategy) -> None:
+    instances = fleet("1122")
+    for member in Enum("Users", {f"USER_{number}": key for number, key in enumerate(KEYS[:40])}, type=str):
+        assert strategy.pick(instances, {}, member) == strategy.pick(instances, {}, member.value)
 
 
 def test_order_of_the_shares_does_not_move_keys() -> None:
@@ -153,6 +181,37 @@ async def test_version_whose_instances_are_all_failing_gets_no_calls(kv: Client)
             carts.report(instance, failed=True)
         assert len(carts.ejected) == 2
         assert {carts.pick().version for _ in range(50)} == {"1"}
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("share", "expected"), [(0, "1"), (1, "2")])
+async def test_canary_takes_over_from_ejected_instances_only_if_it_has_a_share(
+    kv: Client, share: int, expected: str
+) -> None:
+    for number, version in enumerate("1122"):
+        await kv.put(f"services/carts/{number}", {"address": "h:1", "version": version})
+    split = VersionSplit({"2": share})
+    async with Registry(kv).discover("carts", strategy=split, ejection=Ejection(failures=1)) as carts:
+        for instance in carts.available[:2]:
+            carts.report(instance, failed=True)
+        assert len(carts.ejected) == 2
+        assert {carts.pick().version for _ in range(50)} == {expected}
+
+
+@pytest.mark.asyncio
+async def test_tags_can_select_a_version_without_a_share(kv: Client) -> None:
+    await kv.put("services/carts/old", {"address": "h:1", "version": "1"})
+    await kv.put("services/carts/new", {"address": "h:2", "version": "2", "tags": ["preview"]})
+    async with Registry(kv).discover("carts", strategy=VersionSplit({"2": 0})) as carts:
+        assert carts.pick(tags=["preview"]).version == "2"
+
+
+def test_last_resort_without_a_share_gets_no_retry() -> None:
+    old, new = fleet("12")
+    last_resort = InstanceSet({old.id: old}, "view", {new.id: new}).last_resort
+    assert last_resort is not None
+    with pytest.raises(NoInstanceError, match="versions with 0 % get no calls"):
+        VersionSplit({"2": 0}).pick(without(last_resort.available(), [old], (old,)), {})
 
 
 def test_outer_strategy_decides_between_the_zone_and_the_share() -> None:
