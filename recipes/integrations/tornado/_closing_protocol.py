@@ -1,0 +1,71 @@
+"""Tornado's WebSocket protocol, changed so that the close code of a failed callback reaches the browser.
+
+Tornado drops the connection after an exception. With unread messages that is a reset, for which a browser reports 1006.
+Tornado 6.5 also takes a ``ValueError`` of an async callback for a bad handshake, and sends no code at all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from tornado.gen import convert_yielded
+from tornado.websocket import WebSocketHandler, WebSocketProtocol13
+
+INTERNAL_ERROR = 1011
+"""The WebSocket close code for a failure that a reconnection is unlikely to cure."""
+
+
+class ClosingProtocol(WebSocketProtocol13):
+    """After an exception in a callback, it discards further messages and completes the closing handshake.
+
+    Tornado gives the browser five seconds to answer a close frame.
+    """
+
+    _has_failed = False
+
+    async def accept_connection(self, handler: WebSocketHandler) -> None:
+        # Tornado calls `open` directly, and not through `_run_callback`.
+        vars(handler)["open"] = partial(self._call, handler.open)
+        try:
+            await super().accept_connection(handler)
+        finally:
+            del vars(handler)["open"]
+
+    async def _receive_frame_loop(self) -> None:
+        # Tornado skips `on_close` if `open` has raised, so that method may rely on everything that `open` sets up.
+        if self._has_failed and isinstance(self.handler, WebSocketHandler):
+            self.handler._on_close_called = True
+        await super()._receive_frame_loop()
+
+    def _run_callback(self, callback: Callable[..., Any], *args: Any, **kwargs: Any) -> asyncio.Future[Any] | None:
+        return None if self._has_failed else super()._run_callback(self._call, callback, *args, **kwargs)
+
+    def _call(self, callback: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Awaitable[None] | None:
+        try:
+            result = callback(*args, **kwargs)
+        except (Exception, asyncio.CancelledError) as error:
+            self._fail(error)
+            return None
+        return None if result is None else self._wait_for(result)
+
+    async def _wait_for(self, result: Any) -> None:
+        try:
+            await (result if inspect.isawaitable(result) else convert_yielded(result))
+        except Exception as error:
+            self._fail(error)
+        except asyncio.CancelledError as error:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            # Nobody has cancelled this task, so the callback has awaited another one that was cancelled.
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        self._has_failed = True
+        self.handler.log_exception(type(error), error, error.__traceback__)
+        # This has no effect if `log_exception` has sent a code.
+        self.close(INTERNAL_ERROR)
