@@ -101,14 +101,11 @@ async def test_update_that_the_format_cannot_represent_changes_nothing(client: C
         assert registration.instance.address == "a:1"
 
 
-async def test_each_wildcard_address_is_warned_about_once(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    async with register(client, "0.0.0.0:1") as registration:
-        assert len(warning_levels(caplog)) == 1
-        await registration.update(weight=2)
-        await registration.update(address="a:1")
-        assert len(warning_levels(caplog)) == 1
-        await registration.update(address="[::]:1")
-        assert len(warning_levels(caplog)) == 2
+async def test_update_rejects_the_ipv6_wildcard_and_keeps_the_address(client: Client) -> None:
+    async with register(client, "[::1]:1") as registration:
+        with pytest.raises(ValueError, match="wildcard address"):
+            await registration.update(address="[::]:1")
+        assert registration.instance.address == "[::1]:1"
 
 
 @pytest.mark.parametrize("check", [None, passes])
