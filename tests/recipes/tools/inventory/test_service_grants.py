@@ -82,6 +82,23 @@ def test_mistyped_service_is_reported_although_django_tasks_is_imported_without_
     assert "did you mean shop:orders?" in done.stderr
 
 
+@pytest.mark.parametrize(
+    ("code", "may_register"),
+    [
+        ("from recipes.integrations.tornado import serve", True),
+        ("from recipes.integrations import tornado", True),
+        ("import recipes.integrations.tornado\nrecipes.integrations.tornado.serve(svc, None, port=0)", True),
+        ("from recipes.integrations.tornado import ServiceHTTPClient", False),
+    ],
+)
+def test_service_that_tornado_serves_may_register(tmp_path: Path, code: str, may_register: bool) -> None:
+    (tmp_path / "shop.py").write_text(f"from recipes import Service\nsvc = Service('shop')\n{code}\n")
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[4])}
+    command = [sys.executable, "-m", "recipes.ctl", "role", "grant-service", "--dry-run", "r", "shop:svc"]
+    output = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True, timeout=SECONDS_MAX)
+    assert (["readwrite", "services/shop/.."] in [line.split()[:2] for line in output.splitlines()]) == may_register
+
+
 def test_service_role_grant_is_idempotent_and_never_removes_permissions(cluster: GuardedCluster) -> None:  # noqa: F811
     cluster.run(f"role grant-service again {MODULE}:orders --dry-run")
     cluster.run("role get again", code=1)
