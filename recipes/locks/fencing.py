@@ -69,12 +69,15 @@ class Held:
         lost: Set when the session ends, another client deletes the key, or the resource is released.
     """
 
+    # Jobs, cron runs and commands report a loss in their own words.
+    _logs_loss = False
+
     def __init__(self, contender: HeldKey, session: Session, *, what: str) -> None:
         self._contender = contender
         self._what = what
         self._given_up = False
         self._why_ended = "it was released"
-        self._detector = LossDetector(contender, session)
+        self._detector = LossDetector(contender, session, what if self._logs_loss else "")
         self.session = session
         self.lost: LostEvent = self._detector.lost
 

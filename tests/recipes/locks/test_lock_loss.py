@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 
 import pytest
 
-from recipes import Lock, MultiLock, SessionLostError
+from recipes import Election, Lock, MultiLock, Semaphore, SessionLostError
 from recipes.locks.fencing import Claim, Held
 from recipes.locks.lock_loss import LossScope
 from tests.recipes.locks.harness import Harness, result
@@ -59,6 +60,34 @@ async def test_cancellation_from_outside_takes_precedence_over_a_loss(harness: H
     assert task.cancelled()
     assert task.cancelling() == 1
     assert lock.held is None
+
+
+def logged_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize("what", ["lock 'x'", "a permit of semaphore 'x'", "leadership of 'x'"])
+async def test_loss_is_logged_as_one_warning(harness: Harness, caplog: pytest.LogCaptureFixture, what: str) -> None:
+    if what.startswith("leadership"):
+        held = await Election(harness.kv, "x", session=harness.session).campaign()
+    elif what.startswith("lock"):
+        held = await Lock(harness.kv, "x", session=harness.session).acquire()
+    else:
+        held = await Semaphore(harness.kv, "x", 2, session=harness.session).acquire()
+    await harness.lose_session()
+    assert held.lost
+    assert logged_warnings(caplog) == [f"lost {what}: {harness.session.loss}"]
+
+
+async def test_lock_that_ends_on_purpose_logs_no_warning(
+    harness: Harness, lock: Lock, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with lock:
+        pass
+    held = await lock.acquire()
+    await harness.session.close()
+    assert held.lost
+    assert logged_warnings(caplog) == []
 
 
 async def test_loss_after_the_end_of_a_scope_does_not_cancel_the_task(harness: Harness, lock: Lock) -> None:
