@@ -60,6 +60,8 @@ EXEMPT = (
     r"recipes\.(_tools|testing)\.",
     # These checks only give advice about other services' tasks, and are skipped if they are denied.
     r"recipes\.service\.tasks\.unserved_tasks:",
+    # This only adds a suggestion to an error, and is skipped if it is denied.
+    r"recipes\.discovery\.similar_service:",
     # Without handlers, a service needs a further grant for svc.workers(), as the page of permissions says.
     r"recipes\.service\.worker_info:read_workers$",
     # A denial only makes a warning more cautious.
