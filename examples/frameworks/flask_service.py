@@ -26,10 +26,11 @@ def buy(held: HeldLock, article: str) -> tuple[str, int]:
 
 
 @app.errorhandler(RecipeError)
-def retry_later(error: RecipeError) -> tuple[str, int]:
+@app.errorhandler(ExceptionGroup)
+def retry_later(error: Exception) -> tuple[str, int, dict[str, str]]:
     if (status := http_status(error)) is None:
         raise error
-    return "try again", status
+    return "try again", status, {"Retry-After": "5"}
 
 
 if __name__ == "__main__":

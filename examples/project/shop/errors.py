@@ -16,8 +16,11 @@ def add_error_responses(app: FastAPI) -> None:
     @app.exception_handler(RecipeError)
     @app.exception_handler(httpx.TransportError)  # from another service
     @app.exception_handler(OperationalError)  # from the database
+    @app.exception_handler(ExceptionGroup)  # from an asyncio.TaskGroup
     async def retry_later(request: Request, error: Exception) -> JSONResponse:
-        status = 503 if isinstance(error, OperationalError) else http_status(error)
+        # Set the database's errors aside, also those in a group: they are outages.
+        _, others = ExceptionGroup("all", [error]).split(OperationalError)
+        status = 503 if others is None else http_status(others)
         if status is None:
             raise error
         logger.warning("responding with %d: %r", status, error)

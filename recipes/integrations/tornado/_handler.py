@@ -10,13 +10,25 @@ from tornado.web import RequestHandler
 
 from recipes.errors import http_status
 
+RETRY_AFTER_SECONDS = 5
+"""The ``Retry-After`` header of a failure that the client can retry."""
+
 
 class ServiceHandler(RequestHandler):
     """A ``RequestHandler`` that responds with 503, 409 or 429 where :func:`~recipes.errors.http_status` says so.
 
-    Such an exception is logged as a one-line warning, so alert on the statuses. Any other exception keeps its 500 and
-    its traceback. The body comes from ``write_error``, which shows an exception's text only in Tornado's debug mode.
+    Such a response has the header ``Retry-After: 5``, and its exception is logged as a one-line warning, so alert on
+    the statuses. Any other exception keeps its 500 and its traceback. The body comes from ``write_error``, which shows
+    an exception's text only in Tornado's debug mode.
     """
+
+    __can_retry = False
+
+    def clear(self) -> None:
+        """Reset the response. ``send_error`` calls this before ``write_error``, which can change the header."""
+        super().clear()
+        if self.__can_retry:
+            self.set_header("Retry-After", RETRY_AFTER_SECONDS)
 
     def log_exception(
         self, typ: type[BaseException] | None, value: BaseException | None, tb: TracebackType | None
@@ -32,6 +44,7 @@ class ServiceHandler(RequestHandler):
         _, error, _ = kwargs.get("exc_info") or (None, None, None)
         if status_code == 500 and error is not None:
             status_code = http_status(error) or status_code
+            self.__can_retry = status_code != 500
         super().send_error(status_code, **kwargs)
 
 

@@ -135,3 +135,12 @@ def test_call_to_a_service_without_instances_is_a_503_unlike_one_to_another_host
             caller.send("GET", "http://unknown.invalid/")
     assert not isinstance(no_instance.value, errors.RecipeError)
     assert (http_status(no_instance.value), http_status(other_host.value)) == (503, None)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("error", "retry_after"),
+    [(errors.UnavailableError(SECRET), "5"), (errors.QueueFullError(SECRET), "5"), (KeyError("a bug"), None)],
+)
+async def test_only_a_failure_that_can_be_retried_has_retry_after(error: Exception, retry_after: str | None) -> None:
+    assert (await respond(ServiceHandler, raising(error))).headers.get("Retry-After") == retry_after
