@@ -210,7 +210,7 @@ def test_last_resort_without_a_share_gets_no_retry() -> None:
     old, new = fleet("12")
     last_resort = InstanceSet({old.id: old}, "view", {new.id: new}).last_resort
     assert last_resort is not None
-    with pytest.raises(NoInstanceError, match="versions with 0 % get no calls"):
+    with pytest.raises(NoInstanceError, match="only versions with 0 % left"):
         VersionSplit({"2": 0}).pick(without(last_resort.available(), [old], (old,)), {})
 
 
