@@ -51,6 +51,7 @@ EXPECTED_WARNINGS = {
     "docs/how-to/background-tasks.md": ["charge failed on attempt", "dead-lettered .*the card has expired"],
     "docs/how-to/handle-batches.md": ["store failed on attempt", "dead-lettered .*CHECK constraint failed"],
     "docs/how-to/trace-and-monitor-services.md": ["mail failed on attempt 1"],
+    "docs/reference/testing.md": ["lost lock 'locks/report'"],
 }
 
 

@@ -38,7 +38,9 @@ def promised(name: str) -> str:
 @pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", PROGRAMS)
-@pytest.mark.only_warnings("examples/hotconfig: rejected version", "'examples-mail' is dead-lettered")
+@pytest.mark.only_warnings(
+    "examples/hotconfig: rejected version", "'examples-mail' is dead-lettered", "lost leadership of 'runner'"
+)
 async def test_example_output_matches_its_docstring_on_repeated_runs(
     name: str, kv: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.docs.walkthroughs.walkthrough import MARKS, both_forms, follow
 
 pytestmark = MARKS
 
 
 @both_forms
+@pytest.mark.only_warnings("lost lock 'locks/accounts/ada'")
 def test_locks_tutorial(tmp_path: Path, form: str) -> None:
     follow("tutorials/locks.md", tmp_path, form)
 

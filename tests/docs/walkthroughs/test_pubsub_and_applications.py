@@ -30,7 +30,7 @@ def test_getting_started(tmp_path: Path, form: str) -> None:
 
 @both_forms
 @pytest.mark.only_warnings(
-    "rejected version .*page_size", "welcome failed on attempt", "dead-lettered .*not an email address"
+    "rejected version .*page_size", "welcome failed on attempt", "dead-lettered .*not an email address", "lost lock"
 )
 def test_testing_guide(tmp_path: Path, form: str) -> None:
     follow("how-to/test-your-code.md", tmp_path, form)

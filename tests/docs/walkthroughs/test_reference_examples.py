@@ -27,6 +27,7 @@ def examples() -> Iterator[tuple[str, str | None]]:
 
 
 @pytest.mark.parametrize(("page", "form"), list(examples()))
+@pytest.mark.only_warnings("lost lock 'locks/report'")  # The example of testing.md expires a session.
 def test_reference_page_begins_with_a_working_example(tmp_path: Path, page: str, form: str | None) -> None:
     first_section = (REFERENCE / page).read_text().split("\n## ")[1]
     with EmbeddedNode() as node, closing(Walkthrough(tmp_path)) as reader:
