@@ -7,6 +7,7 @@ held.lost            # set when the session ends or another client deletes the k
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Protocol
 
@@ -70,14 +71,14 @@ class Held:
     """
 
     # Jobs, cron runs and commands report a loss in their own words.
-    _logs_loss = False
+    _loss_logger: logging.Logger | None = None
 
     def __init__(self, contender: HeldKey, session: Session, *, what: str) -> None:
         self._contender = contender
         self._what = what
         self._given_up = False
         self._why_ended = "it was released"
-        self._detector = LossDetector(contender, session, what if self._logs_loss else "")
+        self._detector = LossDetector(contender, session, what, self._loss_logger)
         self.session = session
         self.lost: LostEvent = self._detector.lost
 
