@@ -92,3 +92,11 @@ async def test_duplicate_publish_does_not_make_its_old_offset_count_as_a_recent_
     assert await topic.publish("placed", id="row") == offset
     clock[0] += 0.001
     assert await deduplication.recent_revision(kv, "other", None) >= newest
+
+
+async def test_id_has_the_length_limit_of_a_job_id(kv):
+    topic = Topic(kv, "orders")
+    await topic.publish("accepted", id="x" * 4096)
+    for publish in (topic.publish, topic.prepare_publish):
+        with pytest.raises(ValueError, match="at most 4096 bytes"):
+            await publish("refused", id="é" * 2049)
