@@ -115,6 +115,13 @@ def test_overwrites_keep_succeeding_near_the_quota_when_the_oldest_revisions_are
         assert accepts(shell, put(b"k", bytes(20_000)))
 
 
+def test_status_reports_the_stores_share_of_the_memory_if_that_is_below_the_quota() -> None:
+    shell = member(quota_bytes=2 << 30, memory_bytes=1 << 30)
+    ticket = Ticket(shell)
+    shell.service.status(pb.StatusRequest(), ticket)
+    assert ticket.answer(pb.StatusResponse).dbSizeQuota == 384 << 20
+
+
 def test_writes_succeed_after_one_delete_whose_tombstones_fill_the_memory() -> None:
     shell = member(quota_bytes=1 << 30, memory_bytes=limits.MEMORY_BUDGET_BYTES_MIN)
     for start in range(0, 23_000, 1000):
