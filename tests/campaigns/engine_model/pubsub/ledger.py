@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from kvserver.proto.kv_pb2 import Event
@@ -99,7 +99,7 @@ class History:
 
     Attributes:
         raced_seek: Whether it was published or deleted during a seek, which may or may not have covered it.
-        is_ignored: Whether no member has declared its kind at some time, so that it may be acknowledged without a call.
+        is_ignored: Whether no member has declared its kind at some time, so that it may be settled without a call.
     """
 
     attempts: list[Attempt] = field(default_factory=list)
@@ -138,6 +138,7 @@ class TopicLedger:
         messages: All that a publisher has tried to send, by number.
         published: Those that the store has accepted, by id, in the order of their offsets.
         by_key: The same, by ordering key.
+        may_delete: Returns whether a message may be deleted although no declared limit allows it.
     """
 
     def __init__(self, simulation: Simulation) -> None:
@@ -145,6 +146,7 @@ class TopicLedger:
         self.messages: list[Message] = []
         self.published: dict[bytes, Message] = {}
         self.by_key: defaultdict[str | None, list[Message]] = defaultdict(list)
+        self.may_delete: Callable[[Message], bool] = lambda message: False
 
     @property
     def retained(self) -> list[Message]:
@@ -174,7 +176,7 @@ class TopicLedger:
     def _delete(self, message: Message) -> None:
         self._simulation.log(f"{message} is deleted")
         message.is_deleted = True
-        if not self._has_expired(message) and not self._is_surplus(message):
+        if not (self._has_expired(message) or self._is_surplus(message) or self.may_delete(message)):
             self._simulation.report("retention/deleted", f"{message} is deleted, although no declared limit allows it")
 
     def _has_expired(self, message: Message) -> bool:
@@ -334,9 +336,9 @@ class GroupLedger:
             history.is_dead = True
             may_have_crashed = self._simulation.fleet.had_fault(None, message.stored_at)
             is_exhausted = history.tries_used >= self._max_tries or (self._max_tries < math.inf and may_have_crashed)
-            if not is_exhausted and message not in self.to_skip:
+            if not (is_exhausted or history.is_ignored or message in self.to_skip):
                 self._simulation.report("time/dead", f"{self.name} dead-letters {message} before its last attempt")
-            elif self._is_bystander(message):
+            elif not history.is_ignored and self._is_bystander(message):
                 self._simulation.report("crashes/bystander", f"{self.name} dead-letters {message} for another's crash")
 
     def _is_bystander(self, message: Message) -> bool:
