@@ -1,0 +1,45 @@
+"""The limits that a client's subscribers share while they read stored messages, as all browsers do after a deploy.
+
+Without them, the subscribers' pages would make the server reject the application's other requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from weakref import WeakSet, WeakValueDictionary
+
+from recipes.client.client import Client
+
+REPLAY_READS_MAX = 8
+"""How many subscribers read a page concurrently. A server rejects requests while 128 MiB of responses are unread."""
+
+REPLAY_BYTES = 32 * 1024 * 1024
+"""The target size of the pages of all replaying subscribers together."""
+
+
+class ReplayBudget:
+    """The budget of one client on one event loop. It exists for as long as a subscriber refers to it.
+
+    Attributes:
+        turns: Held while a page is read.
+        readers: The subscribers that are replaying.
+    """
+
+    def __init__(self) -> None:
+        self.turns = asyncio.Semaphore(REPLAY_READS_MAX)
+        self.readers: WeakSet[object] = WeakSet()
+
+    @property
+    def page_bytes(self) -> int:
+        """Each reader's share of the bytes."""
+        return REPLAY_BYTES // max(1, len(self.readers))
+
+
+_budgets: WeakValueDictionary[object, ReplayBudget] = WeakValueDictionary()
+
+
+def join_replay(client: Client, reader: object) -> ReplayBudget:
+    """Return the client's budget, with ``reader`` among its readers."""
+    budget = _budgets.setdefault((client._core, asyncio.get_running_loop()), ReplayBudget())
+    budget.readers.add(reader)
+    return budget
