@@ -55,6 +55,7 @@ class HandlerLoops:
         supervisor: LoopSupervisor,
         version: str,
         hurried: asyncio.Event,
+        first_name: str,
     ) -> None:
         self._name = name
         self._client = client
@@ -66,7 +67,7 @@ class HandlerLoops:
         self.host = Host(self._session, Dispatcher(workload.concurrency or UNLIMITED))
         self.deadline: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._record = WorkerRecord(
-            client, name, self._session, self._listed, declarations, workload.concurrency, version
+            client, name, self._session, self._listed, declarations, workload.concurrency, version, first_name
         )
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._supervisor = supervisor

@@ -64,6 +64,7 @@ class WorkerRecord:
         declared: All handlers of the service, including those that the process leaves to other pools.
         concurrency: The process's limit, if it has one.
         version: The service's version.
+        first_name: The name that its tasks are named after, if the service was renamed.
     """
 
     def __init__(
@@ -75,9 +76,11 @@ class WorkerRecord:
         declared: Iterable[Declaration],
         concurrency: int | None = None,
         version: str = "",
+        first_name: str = "",
     ) -> None:
         self._client = client
         self._service = service
+        self._first_name = first_name or service
         self._sessions = sessions
         self._handlers = handlers
         self._declared = declared
@@ -134,7 +137,7 @@ class WorkerRecord:
         self._keys = {key}
         if is_new_list:  # once per release, and not in every process of a fleet
             tasks = [one.name for one in self._declared if one.kind == "task"]
-            await report_stranded(self._client, self._service, tasks)
+            await report_stranded(self._client, self._first_name, tasks)
 
     def _encode(self, digest: str, pools: list[str]) -> bytes:
         record = {

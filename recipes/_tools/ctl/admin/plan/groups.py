@@ -66,10 +66,11 @@ class GroupCheck:
         earlier = await earlier_groups(self._client, self._keys, self._group)
         if earlier is None:
             self._plan.skip(f"the other groups of topic {self._keys.name!r}", "this user may not read them")
-            remedy += " If the service was renamed, pass its old name as group=."
+            remedy += " If the service was renamed, pass its old name as Service(formerly=)."
         elif earlier:
             effect += f"; some were already handled by {', '.join(repr(one.name) for one in earlier)}"
-            remedy += f" If the service was renamed, pass {' or '.join(f'group={one.name!r}' for one in earlier)}."
+            choices = " or ".join(f"formerly={one.name!r}" for one in earlier)
+            remedy += f" If the service was renamed, pass {choices} to Service."
         is_decided = self._subscription.options.replay is not DEFAULT_REPLAY
         self._plan.add(Finding("group_replays", self._subject, effect, "" if is_decided else remedy, count=count))
         removed = {one.group for one in undeclared if (one.kind, one.name) == ("subscription", self._keys.name)}
@@ -80,7 +81,10 @@ class GroupCheck:
                 f"it would replay {many(count, 'retained message')}, while {listed(map(repr, removed))} is no longer "
                 "declared; after a rename, that repeats its work"
             )
-            remedy = f"If the group was renamed, pass group={min(removed)!r}."
+            remedy = (
+                f"If the service was renamed, pass formerly={min(removed)!r} to Service. "
+                f"If only the group was, pass group={min(removed)!r}."
+            )
             self._plan.warn(Finding("replay_after_rename", self._subject, effect, remedy, count=count))
 
     async def _check_messages(self, progress: Sequence[ShardProgress], before: Sequence[Kinds | None]) -> None:

@@ -101,7 +101,8 @@ def compare_handlers(plan: Plan, declarations: Iterable[Declaration], deployed: 
             )
         return
     if not deployed:
-        plan.skip(_PREVIOUS, "none has this name in this namespace; after a rename, pass --renamed-from OLD_NAME")
+        after_rename = "after a rename, pass Service(formerly=OLD_NAME), or plan with --renamed-from OLD_NAME"
+        plan.skip(_PREVIOUS, f"none has this name in this namespace; {after_rename}")
     for handler_id, handler in declared.items():
         subject = str(handler_id)
         if handler_id not in deployed:

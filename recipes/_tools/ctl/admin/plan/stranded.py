@@ -87,7 +87,10 @@ async def _check_task(plan: Plan, client: Client, task: HandlerId, *, is_deploye
         if not is_deployed:
             return
     command = partial(kvctl_command, namespace=client.namespace)
-    keep = f"Keep declaring it; a renamed function or service needs @svc.task(name={task.name!r})."
+    keep = (
+        f"Keep declaring it; a renamed function needs @svc.task(name={task.name!r}), "
+        "and a renamed service needs Service(formerly=)."
+    )
     if jobs:
         effect = f"it is no longer declared, and has {many(jobs, 'unfinished job')}"
         remedy = f"{keep} Or delete its jobs, once its workers have stopped:"
@@ -111,7 +114,10 @@ async def _check_group(plan: Plan, client: Client, group: HandlerId, *, is_deplo
         count += 1
     if count:
         effect = f"it is no longer declared, and has {many(count, 'waiting message')}"
-        remedy = f"Keep a subscription with group={group.group!r}. Or delete the group, once its members have stopped:"
+        remedy = (
+            f"Keep a subscription with group={group.group!r}; a renamed service needs Service(formerly=). "
+            "Or delete the group once its members have stopped, before its backlog fills the topic:"
+        )
         command = kvctl_command("topics delete", keys.name, flags=["--group", group.group], namespace=client.namespace)
         # No member has ever run a group without shards, so this release takes no handler from its messages.
         report = plan.add if layout.shards else plan.warn

@@ -36,9 +36,9 @@ class Site:
         self.is_blocking = is_blocking
         self._flags = [f"--endpoints={endpoint}", "--command-timeout=60s", "--dial-timeout=60s", *flags]
 
-    def service(self, name: str = "shop") -> Any:
+    def service(self, name: str = "shop", formerly: str | None = None) -> Any:
         kind = sync.Service if self.is_blocking else Service
-        svc = kind(name, endpoints=self.endpoint, namespace=self.kv.namespace.decode(), ttl=60)
+        svc = kind(name, endpoints=self.endpoint, namespace=self.kv.namespace.decode(), ttl=60, formerly=formerly)
         svc._runtime.deferral.limit_seconds = 0
         return svc
 
