@@ -277,6 +277,13 @@ groups:
         annotations:
           summary: "{{ $labels.group }} lags by {{ $value | humanizePercentage }} of the retention of {{ $labels.prefix }}{{ $labels.name }}."
 
+      - alert: RecipesTopicFilling
+        expr: recipes_group_capacity_used_ratio{job=~"recipes.*"} > 0.5
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The backlog of {{ $labels.group }} takes {{ $value | humanizePercentage }} of {{ $labels.prefix }}{{ $labels.name }}, which refuses messages when full."
+
       - alert: RecipesMessagesLost
         expr: recipes_group_lost_messages{job=~"recipes.*"} > 0
         for: 5m

@@ -438,6 +438,19 @@ tests:
             exp_annotations: {summary: "billing lags by 60% of the retention of shop/orders."}
       - {alertname: RecipesGroupNearRetention, eval_time: 31m}
 
+  - name: RecipesTopicFilling comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_group_capacity_used_ratio{job="recipes", prefix="shop/", name="orders", group="billing"}', values: "0.4x9 0.6x19 0.4x10"}
+    alert_rule_test:
+      - {alertname: RecipesTopicFilling, eval_time: 10m}
+      - alertname: RecipesTopicFilling
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: recipes, prefix: "shop/", name: "orders", group: "billing"}
+            exp_annotations: {summary: "The backlog of billing takes 60% of shop/orders, which refuses messages when full."}
+      - {alertname: RecipesTopicFilling, eval_time: 31m}
+
   - name: RecipesMessagesLost comes and goes
     interval: 1m
     input_series:

@@ -18,5 +18,5 @@ svc = Service(
     workers=False,  # only `kvctl serve` runs them
 )
 settings = svc.config("config/shop", Settings, default=Settings(), cache="cache/shop-settings.json")
-svc.topic("orders", keep_messages=100_000)
+svc.topic("orders")
 svc.topic("bestsellers", keep_messages=10)

@@ -19,6 +19,7 @@ from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.jobs.queue.keys import DEAD, QUEUES, queue_base, task_results_prefix
 from recipes.jobs.work.keys import RESULTS, results_prefix
+from recipes.pubsub.backlog_record import delete_group_command
 from recipes.pubsub.keys import CONSUMER_GROUPS, TopicKeys
 
 ABANDONED_SECONDS = 86_400
@@ -76,8 +77,7 @@ def of_memberless_group(namespace: str, topic: str, group: str, lag: Lag, second
 
 def memberless_advice(namespace: str, topic: str, group: str) -> str:
     """Say what to do about a consumer group without members."""
-    delete = kvctl_command("topics delete", topic, flags=["--group", group], namespace=namespace)
-    return f"Start a member. If the group is no longer needed: {delete}"
+    return f"Start a member. If the group is no longer needed: {delete_group_command(namespace, topic, group)}"
 
 
 def _named(namespace: str, name: str) -> str:

@@ -47,6 +47,7 @@ GAUGES = {
     "group_stuck": "1 if a consumer group has waiting messages, and no member or no progress for a minute.",
     "group_paused": "1 while a consumer group is paused.",
     "group_retention_used_ratio": "Consumer group lag as a fraction of the topic's retention. Messages are lost at 1.",
+    "group_capacity_used_ratio": "Consumer group backlog as a fraction of the topic's capacity. Publishes fail at 1.",
     "group_lost_messages": "Messages that retention deleted before a consumer group processed them.",
     "group_failed_messages": "Dead letters of a consumer group.",
     "service_instances": "Instances of a service by state.",
@@ -152,6 +153,7 @@ def _groups(catalog: Catalog, now: float) -> _Samples:
             yield "group_stuck", labels, states[group].is_stuck
             yield "group_paused", labels, states[group].name == PAUSED
             yield "group_retention_used_ratio", labels, statistics.retention_used(topic, group, now)
+            yield "group_capacity_used_ratio", labels, statistics.capacity_used(topic, group)
             yield "group_lost_messages", labels, statistics.lost_messages(topic, group)
             yield "group_failed_messages", labels, topic.backlog.dead.get(group, Retained()).size
 

@@ -16,6 +16,7 @@ from recipes._tools.inventory.key_classifier import RecipeKind
 from recipes.jobs.cron.active_runs import ENDED, FAILED, GIVEN_UP
 from recipes.jobs.cron.schedule import is_manual
 from recipes.jobs.schedules.record import LATE_SECONDS_MAX
+from recipes.pubsub.backlog_record import BacklogRecord
 from recipes.pubsub.consumer_group.losses.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
@@ -59,12 +60,28 @@ def _partitions(catalog: Catalog, topic: Resource, group: str) -> Resource | Non
 
 def retention_used(topic: Resource, group: str, now: float) -> float:
     """Return a consumer group's lag as a fraction of the topic's retention. Messages are lost at 1."""
-    record = topic.parts["policy"].get("policy")
     lag = topic.backlog.lags[group]
     if not lag.messages:
         return 0.0
-    policy = DEFAULT_POLICY if record is None else RetentionPolicy.decode(record.text.encode())
-    return policy.used(lag.oldest, lag.messages, lag_seconds(topic, group, now))
+    return _policy(topic).used(lag.oldest, lag.messages, lag_seconds(topic, group, now))
+
+
+def capacity_used(topic: Resource, group: str) -> float:
+    """Return a consumer group's backlog as a fraction of the topic's capacity. Publishes are refused at 1."""
+    lag = topic.backlog.lags[group]
+    if not _policy(topic).has_default_count:
+        return 0.0
+    stored = topic.parts["policy"].get("backlog")
+    record = BacklogRecord() if stored is None else BacklogRecord.decode(stored.text.encode())
+    # Publishers trim past a retired group, which has lost messages. They would have named the group otherwise.
+    if stored is not None and group != record.group and lost_messages(topic, group):
+        return 0.0
+    return record.used(group, lag.oldest, lag.messages)
+
+
+def _policy(topic: Resource) -> RetentionPolicy:
+    record = topic.parts["policy"].get("policy")
+    return DEFAULT_POLICY if record is None else RetentionPolicy.decode(record.text.encode())
 
 
 def lost_messages(topic: Resource, group: str) -> int:

@@ -27,6 +27,7 @@ from tests.campaigns.engine_model.discovery import Discovery
 from tests.campaigns.engine_model.locks import Locks
 from tests.campaigns.engine_model.pubsub.forced_series import ForcedSeries
 from tests.campaigns.engine_model.pubsub.simulation import PubSub
+from tests.campaigns.engine_model.pubsub.small_topic import SmallTopic
 from tests.campaigns.engine_model.simulation import Result, Simulation
 from tests.campaigns.engine_model.tasks.simulation import Tasks
 from tests.campaigns.summary import print_summary
@@ -35,6 +36,7 @@ SCENARIOS: dict[str, type[Simulation]] = {
     "tasks": Tasks,
     "pubsub": PubSub,
     "series": ForcedSeries,
+    "backlog": SmallTopic,
     "config": HotReload,
     "discovery": Discovery,
     "locks": Locks,

@@ -12,6 +12,7 @@ from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from sqlalchemy import MetaData, create_engine, event, text
 from sqlalchemy.exc import OperationalError
 
+from recipes import TopicFullError
 from recipes.client.client import Client as AsyncClient
 from recipes.errors import OutcomeUnknownError
 from recipes.integrations._outbox import relay, transfer
@@ -20,6 +21,7 @@ from recipes.integrations.sqlalchemy import Outbox
 from recipes.sync import Delivery, Election, Topic
 from recipes.sync.bridge import run
 from recipes.testing.plugin import kv_env, kv_service  # noqa: F401
+from tests.recipes.pubsub.small_topics import CAPACITY, payload, shrink_topics
 from tests.recipes.tools.inventory.guarded_cluster import cluster  # noqa: F401
 from tests.recipes.tools.inventory.test_commands import kvctl
 from tests.support.etcd import OLD, newest
@@ -225,6 +227,27 @@ def test_jobs_for_a_full_queue_wait_in_the_table(open_shop, sqlite_url):
     task.cancel(ids[0])
     shop.drained()
     assert [job.id for job in task.jobs()] == ids[1:]
+
+
+@pytest.mark.usefixtures("frequent_checks")
+def test_messages_for_a_full_topic_wait_in_the_table(open_shop, sqlite_url, monkeypatch):
+    shrink_topics(monkeypatch)
+    shop = open_shop(sqlite_url)
+    carts = Topic(shop.svc.client, "carts")
+    with carts.consume("forgotten"):
+        pass
+    with pytest.raises(TopicFullError):
+        for number in range(2 * CAPACITY):
+            shop.svc.publish("carts", payload(number))
+    with shop.begin() as session:
+        shop.outbox.publish(session, "carts", "waiting")
+    shop.publish("unaffected")
+    shop.svc.start()
+    assert "group 'forgotten'" in shop.problem("outbox_row_stuck").cause
+    assert (len(carts.messages()), shop.stored()) == (number, ["unaffected"])
+    shop.svc.client.delete("topics.groups/carts/forgotten/", prefix=True)
+    shop.drained()
+    assert carts.messages()[-1].text == "waiting"
 
 
 @pytest.mark.usefixtures("frequent_checks")

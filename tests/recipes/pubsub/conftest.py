@@ -1,4 +1,4 @@
-"""Fixtures for the tests of one shard."""
+"""Fixtures for the tests of one shard, and of full topics."""
 
 from __future__ import annotations
 
@@ -9,6 +9,13 @@ import pytest_asyncio
 
 from recipes import Client
 from tests.recipes.pubsub.shards import Owner, owning
+from tests.recipes.pubsub.small_topics import shrink_topics
+
+
+@pytest.fixture
+def small_topics(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a few dozen messages fill a topic."""
+    shrink_topics(monkeypatch)
 
 
 @pytest_asyncio.fixture

@@ -47,7 +47,11 @@ def publish(invocation: Invocation) -> None:
             most = MESSAGES_KEPT  # the default declares nothing
         size = whole_number("--keep-bytes", flags.number("keep-bytes"), least=0)
         topic = Topic(client, name, keep_messages=most or None, keep_bytes=size or None, keep_seconds=keep or None)
-        return await topic.publish(value, key=flags.text("ordering-key") or None, id=_id(invocation), headers=headers)
+        key = flags.text("ordering-key") or None
+        try:
+            return await topic.publish(value, key=key, id=_id(invocation), headers=headers)
+        except QueueFullError as error:
+            raise CommandError(EXIT_NOT_FREE, str(error)) from None
 
     _send_and_print(invocation, "offset", send)
 

@@ -56,10 +56,12 @@ def retention_notice(policy: RetentionPolicy) -> str:
     limits = []
     if policy.keep_seconds is not None:
         limits.append(f"is {length(policy.keep_seconds)} old")
-    if policy.keep_messages is not None:
-        limits.append(f"is not among the newest {policy.keep_messages:,}")
+    if policy.declared_count is not None:
+        limits.append(f"is not among the newest {policy.declared_count:,}")
     if policy.keep_bytes is not None:
         limits.append(f"is not within the newest {size(policy.keep_bytes)}")
+    if not limits and policy.has_default_count:
+        return "The topic keeps the group's messages. Resume the group before they fill it, or publishes are refused."
     if not limits:
         return "The topic has no retention limit, so it keeps the group's messages during the pause."
     return (

@@ -31,6 +31,7 @@ from recipes._tools.inventory.queue_state import BusySlots
 from recipes._tools.inventory.workers import roster_in
 from recipes.config.reading.reload_problems import rejected_key
 from recipes.jobs.cron.missed_runs import MISSED
+from recipes.pubsub.backlog_record import delete_group_command
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.problem_record import ProcessProblem
 
@@ -54,7 +55,7 @@ GONE_SECONDS = 3600.0
 """How long the alert lasts after a service loses its last instance, which may have been stopped on purpose."""
 
 RETENTION_WARNING = 0.5
-"""The fraction of a topic's retention above which a consumer group's lag raises an alert."""
+"""The fraction of a topic's retention or capacity above which a consumer group's lag raises an alert."""
 
 REASON_CHARS_MAX = 200
 """The reason for a rejected configuration is truncated to this length."""
@@ -88,6 +89,7 @@ def recipe_alerts(live: LiveCatalog, below: str, now: float) -> list[Alert]:
         *checks.queues(),
         *checks.groups(),
         *checks.retention(),
+        *checks.backlogs(),
         *checks.dead_letters(),
         *checks.cron_jobs(),
         *checks.schedules(),
@@ -265,6 +267,23 @@ class _Checks:
                     remedy = resume if is_paused else "Start more members"
                     advice = f"Its lag is {used:.0%} of the topic's retention. {remedy}, or raise the retention."
                     yield self._alert("group_near_retention", topic, what, advice, group=group)
+
+    def backlogs(self) -> Iterator[Alert]:
+        for topic in self._all(RecipeKind.TOPIC):
+            for group in sorted(topic.backlog.lags):
+                if (used := statistics.capacity_used(topic, group)) <= RETENTION_WARNING:
+                    continue
+                is_paused = group in topic.parts["paused"]
+                remedy = f"Run {_command('topics resume', topic, group)}" if is_paused else "Start or add members"
+                delete = delete_group_command(topic.namespace, topic.name, group)
+                advice = f"{remedy}. If the group was retired, run “{delete}”."
+                if used >= 1:
+                    what = f"Topic {_name(topic)} is full and refuses messages, because group {group} is behind"
+                    yield replace(self._alert("topic_full", topic, what, advice, group=group), level="bad")
+                else:
+                    what = f"Group {group} is filling up topic {_name(topic)}"
+                    advice = f"Its backlog takes {used:.0%} of the topic, which refuses messages when full. {advice}"
+                    yield self._alert("topic_filling", topic, what, advice, group=group)
 
     def dead_letters(self) -> Iterator[Alert]:
         for queue in self._all(RecipeKind.QUEUE):

@@ -111,7 +111,7 @@ class SeriesAttempt(DeliveryAttempt[Any]):
             self._delivery = delivery
             self._handler = handler
             self.item = item
-            self._signal = StopSignal()
+            self._signal = StopSignal(self._runner.source)
             self._began_at = time
             if self._is_traced:  # only by metrics, since there are no series while spans are recorded
                 handled._trace.end()

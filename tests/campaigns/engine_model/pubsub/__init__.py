@@ -10,6 +10,7 @@
 - Crashes: a message that kills its process is dead-lettered, and takes no other message with it.
 - Steering: a paused group begins nothing, and with ``max_tries=None`` only a skip dead-letters a message.
 - Ownership: a member that has lost its shard stores no offset and no dead letter.
-- Retention: only a declared limit deletes a message.
+- Retention: only a declared limit deletes an unhandled message. Without one, every acknowledged publish reaches every
+  group, even if the topic fills up (:mod:`.small_topic`).
 - Convergence: after a deploy, its shards and limits apply.
 """

@@ -85,6 +85,7 @@ class PubSub(Simulation):
     episode = staticmethod(episode)
     warm_up = Script(0, Release(limits=Limits(2, 800, 4), matches_kinds=True), (Publish(0, 4, failures=MAX_TRIES),))
     extra_slots = 1
+    expected_problems = frozenset({LOSS_PROBLEM})
 
     def __init__(self, script: Script, trace: Callable[[str], None] | None) -> None:
         super().__init__(script, trace)
@@ -418,7 +419,7 @@ class PubSub(Simulation):
             if lost[group.name] > max(right):
                 found["false alarm/lost"] = f"{group.name} counts {lost[group.name]} lost messages of {max(right)}"
         for worker in self.fleet.running:
-            if (problems := self.problems(worker)).keys() - {LOSS_PROBLEM}:
+            if (problems := self.problems(worker)).keys() - self.expected_problems:
                 found["false alarm/problem"] = f"{worker.name} has {problems}"
         return found
 

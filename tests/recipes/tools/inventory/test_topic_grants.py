@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from recipes import Client, ClientError, Service, Topic
+from recipes import Client, ClientError, Service, Topic, TopicFullError
+from recipes._core.store_quota import store_quota
 from recipes._tools.inventory.service_grants import grants_for
 from recipes._tools.inventory.topics import lost_by_group
 from recipes.pubsub.consumer_group import shard
@@ -15,6 +16,7 @@ from recipes.pubsub.keys import TopicKeys
 from recipes.service.internals import recipe_uses
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.topics import broadcast, declared_limits
+from tests.recipes.pubsub.small_topics import CAPACITY, create_group, payload, shrink_topics
 from tests.recipes.tools.inventory.guarded_cluster import cluster  # noqa: F401
 from tests.support.waiting import eventually
 
@@ -158,3 +160,22 @@ async def test_read_only_role_can_follow_its_topics_and_nothing_else(service_of,
                 await svc.publish("room.1", "hi")
             with pytest.raises(ClientError, match="permission denied"):
                 await Topic(svc.client, "rooms").subscribe(replay=True).next(60)
+
+
+async def test_publisher_role_trims_a_topic_without_groups_and_is_refused_by_a_full_one(service_of, monkeypatch):
+    shrink_topics(monkeypatch)
+    svc, root = await service_of("shop")
+    svc.topic("orders")
+    svc.topic("views")
+    async with root:
+        await grant(root, svc)
+        await create_group(Topic(root, "orders"))
+        async with svc:
+            assert await store_quota(svc.client) == (await root.maintenance.status()).db_size_quota_bytes
+            for number in range(2 * CAPACITY):
+                await svc.publish("views", payload(number))
+            with pytest.raises(TopicFullError, match="group 'billing'"):
+                for number in range(2 * CAPACITY):
+                    await svc.publish("orders", payload(number))
+        assert len(await Topic(root, "views").messages()) < CAPACITY
+        assert len(await Topic(root, "orders").messages()) == number

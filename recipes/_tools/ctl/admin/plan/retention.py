@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 from recipes._base.quantities import many
@@ -42,8 +43,8 @@ async def _check_topic(plan: Plan, client: Client, name: str, declared: TopicDec
     present = state.policy if state.policy.is_declared else DEFAULT_POLICY
     for option, count in (await _surplus(client, state, policy)).items():
         effect = f"its {option}= would delete about {count:,} of {many(state.messages, 'message')}"
-        if count > 0 and _is_tighter(getattr(policy, option), getattr(present, option)):
-            remedy = f"Raise {option}=, or deploy once no group needs the oldest messages."
+        if count > 0 and _limit(policy, option) < _limit(present, option):
+            remedy = f"Raise or remove {option}=, or deploy once no group needs the oldest messages."
             plan.add(Finding("messages_deleted", f"topic {name!r}", effect, remedy, count=count))
         elif count > state.messages / 2:  # A smaller surplus is usual between two trims.
             reason = f"{effect}; the recorded limit is at least as tight, but its release may have been rolled back"
@@ -53,8 +54,8 @@ async def _check_topic(plan: Plan, client: Client, name: str, declared: TopicDec
 async def _surplus(client: Client, state: RetentionState, policy: RetentionPolicy) -> dict[str, int]:
     """Return how many messages exceed each limit."""
     surplus = {}
-    if policy.keep_messages is not None:
-        surplus["keep_messages"] = state.messages - policy.keep_messages
+    if policy.declared_count is not None:
+        surplus["keep_messages"] = state.messages - policy.declared_count
     if policy.keep_bytes is not None:
         through, _ = split(await measure(client, state, (), policy.keep_bytes), policy.keep_bytes, at_most=False)
         surplus["keep_bytes"] = await _count_through(client, state.keys, through)
@@ -64,8 +65,10 @@ async def _surplus(client: Client, state: RetentionState, policy: RetentionPolic
     return surplus
 
 
-def _is_tighter(limit: float, present: float | None) -> bool:
-    return present is None or limit < present
+def _limit(policy: RetentionPolicy, option: str) -> float:
+    """Return the limit beyond which unhandled messages are deleted, or infinity."""
+    limit: float | None = policy.declared_count if option == "keep_messages" else getattr(policy, option)
+    return math.inf if limit is None else limit
 
 
 async def _count_through(client: Client, keys: TopicKeys, offset: int) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 import uuid
+from dataclasses import replace
 from typing import Literal
 
 import pytest
@@ -15,6 +16,7 @@ from recipes.pubsub.consumer_group.creation import create_group
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.replay import earlier_groups
 from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.retention_state import read_state
 from recipes.service.keys import handler_lists_prefix
 from tests.recipes.tools.ctl.admin.plan.deployment import TARGET
 from tests.support.waiting import eventually
@@ -39,8 +41,8 @@ class Sale(BaseModel):
 SaleWithCurrency = create_model("Sale", __base__=Sale, currency=str)
 
 
-def subscriber(site, *models, name="shop", shards=1, **options):
-    svc = site.service(name)
+def subscriber(site, *models, name="shop", shards=1, formerly=None, **options):
+    svc = site.service(name, formerly)
     svc.seen = []
     svc.topic("sales", shards=shards)
     for model in models or [str]:
@@ -75,14 +77,15 @@ async def test_renamed_service_replays_as_planned_and_warns_once(site, caplog):
 
     finding = (await site.plan(subscriber(site), code=7))["group_replays"]
     assert finding["count"] == 2
-    assert "group='pricing'" in finding["remedy"]
+    assert "formerly='pricing'" in finding["remedy"]
+    assert (await site.plan(subscriber(site, formerly="pricing"), code=0), site.unchecked) == ({}, {})
     assert "group_replays" not in await site.plan(subscriber(site, group="pricing"), code=0)
     assert "group_replays" not in await site.plan(subscriber(site, replay=False), code=0)
 
     await handle(site, subscriber(site), 2)
     await site.deploy(subscriber(site))
     [warning] = replay_warnings(caplog)
-    assert all(text in warning for text in ("'pricing'", "group=", "replay="))
+    assert all(text in warning for text in ("'pricing'", "formerly=", "replay="))
     await site.follow({"commands": [warning.rpartition("run: ")[2]]})
 
 
@@ -190,6 +193,19 @@ async def test_limit_that_was_rolled_back_is_not_passed_in_silence(site):
     await publish(site, *"de")
     await site.plan(svc, code=0)
     assert "3 of 5 messages" in site.unchecked["the limits of topic 'sales'"]
+
+
+async def test_only_a_declared_count_is_planned_to_delete_a_backlog(site, monkeypatch):
+    async def long_backlog(client, keys):
+        return replace(await read_state(client, keys), messages=150_000)
+
+    monkeypatch.setattr("recipes._tools.ctl.admin.plan.retention.read_state", long_backlog)
+    with_age = site.service()
+    with_age.topic("sales", keep_seconds=86_400)
+    assert (await site.plan(with_age, code=0), site.unchecked) == ({}, {})
+    with_count = site.service()
+    with_count.topic("sales", keep_messages=100_000)
+    assert (await site.plan(with_count, code=7))["messages_deleted"]["count"] == 50_000
 
 
 async def test_created_group_that_never_ran_neither_replays_nor_changes_its_shards(site):

@@ -1,0 +1,215 @@
+"""A handler that publishes to a full topic waits for room, and uses no attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+
+import pytest
+
+from recipes import Client, Queue, Service, Topic, TopicFullError, sync
+from recipes._core.handlers import backpressure
+from recipes.pubsub.consumer_group.admin.steering import skip_message
+from recipes.pubsub.keys import TopicKeys
+from tests.recipes.pubsub.groups import take
+from tests.recipes.pubsub.small_topics import CAPACITY, create_group, fill, payload
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("small_topics")]
+
+WAITS = "waits for room"
+
+
+@pytest.fixture(autouse=True)
+def _quick_polls(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setattr(backpressure, "POLL_SECONDS", 0.01)
+    caplog.set_level(logging.INFO, "recipes")
+
+
+@pytest.fixture
+def new_service(endpoint: str, namespace: str) -> Callable[..., Service]:
+    return lambda name, kind=Service, **options: kind(name, endpoints=endpoint, namespace=namespace, ttl=600, **options)
+
+
+async def full_topic(kv: Client) -> tuple[Topic, int]:
+    topic = Topic(kv, "orders")
+    await create_group(topic)
+    return topic, await fill(topic)
+
+
+async def make_room(topic: Topic, messages: int) -> None:
+    async with topic.consume("billing") as member:
+        await take(member, messages)
+
+
+@pytest.mark.guarantee
+@pytest.mark.parametrize("style", ["single", "plain", "batch", "task group"])
+async def test_pipeline_loses_nothing_while_its_last_subscriber_is_down(kv: Client, new_service, style: str) -> None:
+    stage = new_service("stage")
+    billing = new_service("billing")
+    billed = set()
+
+    async def single(text: str) -> None:
+        await stage.publish("orders", text)
+
+    def plain(text: str) -> None:
+        asyncio.run_coroutine_threadsafe(single(text), loop).result()
+
+    async def batch(texts: list[str]) -> None:
+        for text in texts:
+            await single(text)
+
+    async def in_task_group(text: str) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(single(text))
+
+    loop = asyncio.get_running_loop()
+    handler = {"single": single, "plain": plain, "batch": batch, "task group": in_task_group}[style]
+    stage.subscribe("carts", max_tries=1, retry_on=(OSError,), batch=3 if style == "batch" else None)(handler)
+
+    @billing.subscribe("orders")
+    async def bill(text: str) -> None:
+        billed.add(int(text))
+
+    async def are_both_topics_full() -> bool:
+        with suppress(TopicFullError):
+            while True:
+                await carts.publish(payload(len(accepted)))
+                accepted.append(len(accepted))
+        return len(accepted) > 3 * CAPACITY // 2 and await kv.get(TopicKeys("orders").full) is not None
+
+    accepted: list[int] = []
+    carts = Topic(kv, "carts")
+    await create_group(Topic(kv, "orders"))
+    async with stage:
+        await eventually(lambda: kv.get(TopicKeys("carts").group("stage") + "begin"))
+        await eventually(are_both_topics_full)
+        async with billing:
+            await eventually(lambda: billed == set(accepted))
+    assert not await carts.consume("stage").dead_letters()
+
+
+async def test_task_is_not_called_again_until_the_topic_has_room(kv: Client, new_service, caplog, monkeypatch) -> None:
+    topic, waiting = await full_topic(kv)
+    svc = new_service("shop")
+    calls = []
+    polls = []
+    wait_for_room = backpressure.wait_for_room
+
+    async def counting_polls(error: TopicFullError, may_wait: Callable[[], bool]) -> None:
+        await wait_for_room(error, lambda: polls.append(None) or may_wait())
+
+    monkeypatch.setattr("recipes._core.handlers.attempt.wait_for_room", counting_polls)
+
+    @svc.task(max_tries=1)
+    async def place() -> None:
+        calls.append("began")
+        await svc.publish("orders", payload(0))
+        calls.append("published")
+
+    async with svc:
+        await place.enqueue()
+        await eventually(lambda: len(polls) > 5)
+        assert calls == ["began"]
+        await make_room(topic, waiting)
+        await eventually(lambda: "published" in calls)
+    assert calls == ["began", "began", "published"]
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+async def test_waiting_handler_leaves_the_only_slot_of_its_process_to_others(kv: Client, new_service, caplog) -> None:
+    await full_topic(kv)
+    svc = new_service("shop", concurrency=1)
+    ran = asyncio.Event()
+
+    @svc.subscribe("carts")
+    async def place(text: str) -> None:
+        await svc.publish("orders", text)
+
+    @svc.task
+    async def other() -> None:
+        ran.set()
+
+    async with svc:
+        await svc.publish("carts", "first")
+        await eventually(lambda: WAITS in caplog.text)
+        await other.enqueue()
+        await eventually(ran.is_set)
+
+
+async def test_stop_releases_waiting_work_without_using_an_attempt(kv: Client, new_service, caplog) -> None:
+    await full_topic(kv)
+    svc = new_service("shop", drain=600)
+
+    @svc.subscribe("carts", max_tries=1)
+    async def place(text: str) -> None:
+        await svc.publish("orders", text)
+
+    @svc.task(name="place", max_tries=1)
+    async def place_later() -> None:
+        await svc.publish("orders", "later")
+
+    async with svc:
+        await svc.publish("carts", "first")
+        await place_later.enqueue()
+        await eventually(lambda: caplog.text.count(WAITS) == 2)
+    async with Topic(kv, "carts").consume("shop") as member, Queue(kv, "place").consumer() as jobs:
+        assert ((await member.next()).tries, (await anext(jobs)).tries) == (0, 1)
+
+
+async def test_operator_can_skip_a_waiting_message(kv: Client, new_service, caplog) -> None:
+    await full_topic(kv)
+    svc = new_service("shop")
+    carts = Topic(kv, "carts")
+
+    @svc.subscribe("carts", keep=None)
+    async def place(text: str) -> None:
+        await svc.publish("orders", text)
+
+    async with svc:
+        await carts.publish("first")
+        await eventually(lambda: WAITS in caplog.text)
+        [message] = await carts.messages()
+        await skip_message(kv, TopicKeys("carts"), "shop", message.id)
+        await eventually(carts.consume("shop").dead_letters)
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_group_that_has_filled_a_topic_may_publish_to_it(kv: Client, new_service, is_blocking: bool) -> None:
+    _, waiting = await full_topic(kv)
+    svc = new_service("billing", sync.Service if is_blocking else Service)
+    paid = []
+
+    def plain(text: str) -> None:
+        if text == "paid":
+            paid.append(text)
+        else:
+            svc.publish("orders", "paid")
+
+    async def coroutine(text: str) -> None:
+        if text == "paid":
+            paid.append(text)
+        else:
+            await svc.publish("orders", "paid")
+
+    svc.subscribe("orders")(plain if is_blocking else coroutine)
+    await (asyncio.to_thread(svc.start) if is_blocking else svc.start())
+    try:
+        await eventually(lambda: len(paid) == waiting)
+    finally:
+        await (asyncio.to_thread(svc.stop) if is_blocking else svc.stop())
+
+
+async def test_refusal_in_the_body_of_a_delivery_or_a_job_uses_no_attempt(kv: Client) -> None:
+    orders, _ = await full_topic(kv)
+    carts = Topic(kv, "carts")
+    queue = Queue(kv, "carts", max_tries=1)
+    await carts.publish("first")
+    await queue.put("first")
+    async with carts.consume("shop", max_tries=1) as member, queue.consumer() as jobs:
+        for source in (member, jobs, member, jobs):
+            with pytest.raises(TopicFullError):
+                async with await anext(source):
+                    await orders.publish("refused")
