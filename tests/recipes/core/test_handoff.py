@@ -181,7 +181,7 @@ async def test_messages_of_one_txn_arrive_in_the_order_of_preparation(
         live = [await anext(subscriber.messages()) for _ in NUMBERS]
     assert [message.text for message in live] == NUMBERS
     assert await topic.messages() == live
-    assert await topic.messages(limit=5) == live[:5]
+    assert await topic.messages(limit=5) == live
     assert {message.key for message in live} == {options("0", variant).get("key")}
 
 

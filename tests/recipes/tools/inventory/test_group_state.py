@@ -94,7 +94,7 @@ def test_kvctl_pauses_skips_and_lists_dead_letters_and_rejects_a_misspelled_grou
                 member.next(timeout=60).reject()
             output, notice = kvctl(endpoint, "topics", "pause", "orders", "billing", "--namespace", namespace)
             assert output == "orders, billing: paused\n"
-            assert "keeps a message until it is not among the newest 100,000" in notice
+            assert "Resume the group before they fill it" in notice
             assert "already paused since" in topics("pause", "orders", "billing")
             assert json.loads(topics("orders", "-w", "json"))[0]["state"] == "paused"
             assert f"offset of each shard: {offsets[2]}" in topics("skip", "orders", "billing", code=128)
