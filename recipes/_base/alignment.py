@@ -1,0 +1,83 @@
+"""Matches the unchanged items of two sequences, for diffs of any size.
+
+``difflib`` takes cubic time on repetitive input, such as a list of similar settings. This is a patience diff instead:
+items that occur once on each side are matched first, and only the short stretches between them go to ``difflib``.
+"""
+
+from __future__ import annotations
+
+import difflib
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Hashable, Iterator, Sequence
+
+SEARCHED_ITEMS_MAX = 40
+"""In a longer stretch without unique items, only items at the same position are matched."""
+
+
+def differences(old: Sequence[Hashable], new: Sequence[Hashable]) -> Iterator[tuple[range, range]]:
+    """Yield the indexes of each stretch of ``old`` that was replaced, and of its replacement. One may be empty.
+
+    >>> list(differences("abcde", "aXcdef"))
+    [(range(1, 2), range(1, 2)), (range(5, 5), range(5, 6))]
+    """
+    old_next = new_next = 0
+    for old_index, new_index in (*_matches(old, new), (len(old), len(new))):
+        if (old_index, new_index) != (old_next, new_next):
+            yield range(old_next, old_index), range(new_next, new_index)
+        old_next, new_next = old_index + 1, new_index + 1
+
+
+def common_ends(old: Sequence[Hashable], new: Sequence[Hashable]) -> tuple[int, int]:
+    """Return how many items two sequences share at their start, and how many of the others at their end.
+
+    >>> common_ends("abXc", "abc")
+    (2, 1)
+    """
+    shortest = min(len(old), len(new))
+    head = next((index for index in range(shortest) if old[index] != new[index]), shortest)
+    tail = next((index for index in range(shortest - head) if old[~index] != new[~index]), shortest - head)
+    return head, tail
+
+
+def _matches(old: Sequence[Hashable], new: Sequence[Hashable]) -> Iterator[tuple[int, int]]:
+    old_next = new_next = 0
+    for old_index, new_index in (*_unique_matches(old, new), (len(old), len(new))):
+        for old_offset, new_offset in _nearby_matches(old[old_next:old_index], new[new_next:new_index]):
+            yield old_next + old_offset, new_next + new_offset
+        if old_index < len(old):
+            yield old_index, new_index
+        old_next, new_next = old_index + 1, new_index + 1
+
+
+def _unique_matches(old: Sequence[Hashable], new: Sequence[Hashable]) -> list[tuple[int, int]]:
+    """Return the longest series of items that occur once on each side, and in the same order."""
+    old_counts, new_counts = Counter(old), Counter(new)
+    places = {item: index for index, item in enumerate(old) if old_counts[item] == new_counts[item] == 1}
+    # For each length of a series, `ends` has the lowest old index at which one ends.
+    ends: list[int] = []
+    preceding: dict[int, int] = {}
+    partners = {places[item]: index for index, item in enumerate(new) if item in places}
+    for old_index in partners:
+        length = bisect_left(ends, old_index)
+        preceding[old_index] = ends[length - 1] if length else -1
+        ends[length : length + 1] = [old_index]
+    series = []
+    last = ends[-1] if ends else -1
+    while last >= 0:
+        series.append((last, partners[last]))
+        last = preceding[last]
+    return series[::-1]
+
+
+def _nearby_matches(old: Sequence[Hashable], new: Sequence[Hashable]) -> Iterator[tuple[int, int]]:
+    head, tail = common_ends(old, new)
+    yield from ((index, index) for index in range(head))
+    old_rest, new_rest = old[head : len(old) - tail], new[head : len(new) - tail]
+    if max(len(old_rest), len(new_rest)) > SEARCHED_ITEMS_MAX:
+        pairs = enumerate(zip(old_rest, new_rest, strict=False), head)
+        yield from ((index, index) for index, (one, other) in pairs if one == other)
+    elif old_rest and new_rest:
+        for block in difflib.SequenceMatcher(None, old_rest, new_rest).get_matching_blocks():
+            yield from ((head + block.a + offset, head + block.b + offset) for offset in range(block.size))
+    yield from ((len(old) - back, len(new) - back) for back in range(tail, 0, -1))
