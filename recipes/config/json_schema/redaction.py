@@ -324,9 +324,12 @@ def _restored(edited: Json, shown: Json, stored: Json, path: Path) -> Json:
     if isinstance(edited, list):
         # Items may have moved, so only one that is unchanged and unlike all others identifies its secrets.
         pairs = list(zip(shown, stored, strict=True)) if isinstance(shown, list) and isinstance(stored, list) else []
+        by_rendering: dict[str, list[Json]] = {}
+        for visible_item, real_item in pairs:
+            by_rendering.setdefault(repr(visible_item), []).append(real_item)
         items = []
         for index, item in enumerate(edited):
-            same = [real_item for visible_item, real_item in pairs if repr(visible_item) == repr(item)]
+            same = by_rendering.get(repr(item), [])
             items.append(same[0] if len(same) == 1 else _restored(item, None, None, (*path, str(index))))
         return items
     return edited
