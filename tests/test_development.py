@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from urllib.request import urlopen
+from urllib.request import HTTPCookieProcessor, build_opener
 
 import pytest
 
@@ -33,7 +33,7 @@ def test_dev_cluster_accepts_writes_on_every_member_and_stops_on_a_signal(tmp_pa
                 lines.append(line)
                 if line.startswith("See the cluster in a browser"):
                     break
-            with urlopen(line.split()[-1], timeout=60) as page:
+            with build_opener(HTTPCookieProcessor()).open(line.split()[-1], timeout=60) as page:
                 assert b"3 members" in page.read()
             (endpoints,) = (line for line in lines if line.startswith("export ETCDCTL_ENDPOINTS="))
             urls = endpoints.partition("=")[2].strip().split(",")

@@ -5,6 +5,7 @@ so rendering a page never delays the cluster.
 
 - ``server`` runs the HTTP server; ``options`` holds its address and access settings;
 - ``handlers`` connects HTTP to pages: access checks, forms, errors and server-sent events;
+- ``error_pages`` explains a failure, and ``submissions`` runs each form once;
 - ``sessions`` tracks signed-in users, each with their own client;
 - ``pages`` has the views and form actions: functions from a
   :class:`~recipes._tools.console.request_context.RequestContext` to a

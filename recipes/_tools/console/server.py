@@ -41,6 +41,12 @@ class Console:
         scheme = "https" if self._options.cert_file else "http"
         return f"{scheme}://{f'[{host}]' if ':' in host else host}:{self.port}/"
 
+    def url_with_token(self, *, single_use: bool = False) -> str:
+        """Return the URL that lets its visitor act with the console's own credentials. The console must be running."""
+        assert self._visitors is not None
+        token = self._visitors.single_use_token if single_use else self._options.token
+        return f"{self.url}?token={token}" if self._options.token else self.url
+
     async def start(self) -> Self:
         """Start listening. Call :meth:`close` afterwards, or use ``async with``.
 

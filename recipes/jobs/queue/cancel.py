@@ -47,8 +47,8 @@ class CancelResult(StrEnum):
         return self in (CancelResult.REMOVED, CancelResult.INTERRUPTED)
 
 
-async def cancel_job(store: QueueStore, job_id: str | int | UUID) -> CancelResult:
-    """Cancel a waiting or running job.
+async def cancel_job(store: QueueStore, job_id: str | int | UUID, *, created: int | None = None) -> CancelResult:
+    """Cancel a waiting or running job. With ``created``, find it only while its key has that create revision.
 
     Raises:
         OutcomeUnknownError: The job may have been cancelled.
@@ -60,7 +60,7 @@ async def cancel_job(store: QueueStore, job_id: str | int | UUID) -> CancelResul
         # After a lost response, an earlier txn may arrive late and succeed after all: a claim can come and go.
         if has_failed and (stored := await store.client.get(receipt)) is not None:
             return CancelResult(stored.text)
-        if job is None:
+        if job is None or created not in (None, job.item.create_revision):
             return CancelResult.NOT_FOUND
         if job.is_dead:
             return CancelResult.DEAD

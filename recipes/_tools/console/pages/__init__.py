@@ -31,7 +31,7 @@ from recipes._tools.console.request_context import Route
 ROUTES = (
     Route("/", overview.show, needs_cluster=False),
     Route("/keys", keys.show),
-    Route("/keys/edit", edit.show, edit.change),
+    Route("/keys/edit", edit.show, edit.change, show_draft=edit.show_draft),
     Route("/keys/delete", edit.show_delete, edit.delete),
     Route("/keys/deleted", deleted.show),
     Route("/keys/undelete", deleted.show_undelete, deleted.undelete),
@@ -49,5 +49,5 @@ ROUTES = (
     Route("/members", members.show, members.change),
     Route("/users", users.show, users.change),
     Route("/configurations", configurations.show, configurations.change),
-    Route("/configurations/publish", publish.show, publish.change),
+    Route("/configurations/publish", publish.show, publish.change, show_draft=publish.show_draft),
 )

@@ -6,13 +6,18 @@ import asyncio
 
 from recipes._base.lifecycle import first_of
 from recipes._tools.console import charts
+from recipes._tools.console.error_pages import requires_sign_in
 from recipes._tools.console.recipe_alerts import NAMESPACES_MAX, summary
 from recipes._tools.console.request_context import Page, RequestContext
 from recipes._tools.inventory.alerts.alert_list import list_alerts
 from recipes._tools.inventory.alerts.monitor import INTERVAL_SECONDS, SAMPLES_MAX
+from recipes.errors import RecipeError
 
 EVERY_SECONDS = 0.75
 """The refresh interval. It can be short because the data is in memory."""
+
+PATIENCE_SECONDS = 0.25
+"""How long the page waits for the applications' keys while the cluster may have no leader."""
 
 ALERTS_MAX = 50
 """The maximum number of alerts shown, most severe first."""
@@ -20,16 +25,29 @@ ALERTS_MAX = 50
 
 async def show(ctx: RequestContext) -> Page:
     """Show alerts, a summary of the recipes in use, the members and ten minutes of charts."""
-    reading = asyncio.create_task(_read(ctx))
-    await first_of(reading, ctx.monitor.outage.wait())
+    reading = asyncio.create_task(_read(ctx, with_keys=ctx.monitor.leader is not None))
+    await first_of(reading, _lose_patience(ctx))
     # A read that started just before an outage would block until its deadline. A new read skips the cluster.
-    return await _read(ctx) if reading.cancelled() else reading.result()
+    return await _read(ctx, with_keys=False) if reading.cancelled() else reading.result()
 
 
-async def _read(ctx: RequestContext) -> Page:
+async def _lose_patience(ctx: RequestContext) -> None:
+    await ctx.monitor.in_doubt.wait()
+    if ctx.monitor.leader is not None:
+        await asyncio.sleep(PATIENCE_SECONDS)
+
+
+async def _read(ctx: RequestContext, *, with_keys: bool) -> Page:
     monitor = ctx.monitor
     monitor.check()
-    live = None if monitor.leader is None else await ctx.session.live.current()
+    live = await ctx.session.live.current() if with_keys else None
+    try:
+        if live is not None:
+            live.check()
+    except RecipeError as error:
+        # Some servers report their status to anybody. The alerts describe any other error of the catalog.
+        if requires_sign_in(error):
+            raise
     found = await list_alerts(ctx.kv, monitor, live, ctx.namespace)
     kept = {} if live is None or live.problem else summary(live.catalog, ctx.namespace)
     is_looking = live is not None and not live.tried.is_set()

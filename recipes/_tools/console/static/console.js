@@ -69,6 +69,8 @@ async function visit(address, { push = true, top = 0 } = {}) {
     }
     document.title = fresh.title;
     document.body.dataset.who = fresh.body.dataset.who;
+    // Morphing keeps what a field holds, and that belongs to the page that is being left.
+    for (const form of main().querySelectorAll("form")) form.remove();
     for (const id of ["nav", "main"]) morph(document.getElementById(id), fresh.getElementById(id));
     settle();
     watch();
@@ -93,6 +95,11 @@ document.addEventListener("click", (event) => {
   const nav = document.getElementById("nav");
   if (nav.matches(":popover-open")) nav.hidePopover();
   visit(link.href);
+});
+
+// The second click of a double click may hit another button: one that a live update or the next page has put there.
+document.addEventListener("click", (event) => {
+  if (event.detail > 1 && event.target.closest("form[method=post] button")) event.preventDefault();
 });
 
 addEventListener("popstate", ({ state }) => visit(location.href, { push: false, top: state?.top }));

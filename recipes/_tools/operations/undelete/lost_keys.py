@@ -119,8 +119,12 @@ async def read_losses(client: Client, prefix: bytes, first: int, last: int, *, o
     return [Loss(each, deleted[each], overwritten[each], each in by_recipes) for each in revisions]
 
 
-async def replay(client: Client, prefix: bytes, first: int, last: int) -> AsyncGenerator[Event, None]:
+async def replay(
+    client: Client, prefix: bytes, first: int, last: int, *, is_key: bool = False
+) -> AsyncGenerator[Event, None]:
     """Yield the events from revision ``first`` to ``last``, which the store must have reached.
+
+    With ``is_key``, the prefix is a single key.
 
     Raises:
         CompactedError: The values before ``first`` are compacted.
@@ -129,7 +133,7 @@ async def replay(client: Client, prefix: bytes, first: int, last: int) -> AsyncG
     if last < max(first, 2):
         return
     asks = reports_progress((await client.maintenance.status()).version)
-    key, end = resolve(b"", prefix if asks else b"", prefix=True)
+    key, end = resolve(b"", prefix if asks else b"", prefix=not (asks and is_key))
     # Start one revision earlier, so that the server rejects the watch if the previous values are compacted.
     create = WatchCreateRequest(key=key, range_end=end, start_revision=max(1, first - 1), prev_kv=True)
     stream = await client.rpc.watch()
@@ -157,7 +161,8 @@ async def replay(client: Client, prefix: bytes, first: int, last: int) -> AsyncG
                 why = "" if asks else "; before etcd 3.5.13 the history is read with a watch of all keys"
                 raise ClientError(Code.PERMISSION_DENIED if is_denied else Code.CANCELLED, response.cancel_reason + why)
             for event in response.events:
-                if first <= event.kv.mod_revision <= last and event.kv.key.startswith(prefix):
+                is_wanted = event.kv.key == prefix if is_key else event.kv.key.startswith(prefix)
+                if first <= event.kv.mod_revision <= last and is_wanted:
                     yield event
             reached = response.events[-1].kv.mod_revision if response.events else response.header.revision
             if reached >= last and not response.created:

@@ -180,11 +180,11 @@ class Browser:
 
 @contextmanager
 def start(*more_flags: str) -> Iterator[Browser]:
-    """Run a browser; skip the test where there is none."""
+    """Run a browser; without one, skip the test, or fail it if ``TESTS_NEED_BROWSER`` is set, as it is in CI."""
     program = shutil.which("chromium") or shutil.which("google-chrome")
     driver = shutil.which("chromedriver")
     if program is None or driver is None:
-        pytest.skip("Chromium and chromedriver are not installed")
+        (pytest.fail if os.environ.get("TESTS_NEED_BROWSER") else pytest.skip)("Chromium or chromedriver is missing")
     options = webdriver.ChromeOptions()
     options.binary_location = program
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})

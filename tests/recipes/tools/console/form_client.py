@@ -13,6 +13,8 @@ from tornado.httputil import HTTPHeaders
 
 from tests.support.waiting import SECONDS_MAX
 
+_FORM = r'<form method="post"(.*?)>(.*?)</form>'
+
 
 @dataclass(frozen=True, slots=True)
 class Form:
@@ -61,7 +63,7 @@ class FormClient:
     def forms(self, action: str = "") -> list[Form]:
         """Return the forms of the page whose address begins so."""
         forms = []
-        for found in re.finditer(r'<form method="post"(.*?)>(.*?)</form>', self.body, re.DOTALL):
+        for found in re.finditer(_FORM, self.body, re.DOTALL):
             target = re.search(r'action="(.*?)"', found[1])
             address = html.unescape(target[1]) if target else self.path
             fields = dict(re.findall(r'<input type="hidden" name="(.*?)" value="(.*?)">', found[2]))
@@ -75,6 +77,23 @@ class FormClient:
         found = self.forms(action)
         assert found, f"no form for {action!r} in:\n{self.body}"
         return found[0]
+
+    async def press(self, label: str, **typed: str) -> str:
+        """Type into the form of the first button with this label, and press that button."""
+        form = next((form for text, form in self.buttons() if text == label), None)
+        assert form is not None, f"no button {label!r} in:\n{self.text}"
+        return await self.send(form, **typed)
+
+    def buttons(self) -> list[tuple[str, Form]]:
+        """Return the label of each button, and what a browser sends for it. That has CRLF line endings."""
+        found = []
+        for form, markup in zip(self.forms(), re.findall(_FORM, self.body, re.DOTALL), strict=True):
+            fields = {name: re.sub(r"\r\n|\r|\n", "\r\n", value) for name, value in form.fields.items()}
+            for attributes, label in re.findall(r"<button(.*?)>(.*?)</button>", markup[1]):
+                given = {name: html.unescape(value) for name, value in re.findall(r'(\w+)="(.*?)"', attributes)}
+                own = {given["name"]: given["value"]} if "name" in given else {}
+                found.append((label, Form(given.get("formaction", form.action), fields | own)))
+        return found
 
     def links(self, beginning: str) -> list[str]:
         """Return where the links of the page lead whose address begins so."""

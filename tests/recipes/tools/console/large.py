@@ -94,7 +94,7 @@ async def fill(endpoint: str) -> None:
 @contextmanager
 def console(endpoint: str) -> Iterator[str]:
     """Run ``kvctl console``; yield its address, ``host:port``."""
-    flags = ["--endpoints", endpoint, "--listen", "127.0.0.1:0", "--open=false"]
+    flags = ["--endpoints", endpoint, "--listen", "127.0.0.1:0", "--open=false", "--public"]
     command = [sys.executable, "-m", "recipes.ctl", "console", *flags]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:

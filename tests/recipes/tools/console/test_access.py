@@ -23,6 +23,30 @@ async def test_console_rejects_an_unknown_host_header(console: Console, ann: For
         assert ann.status == 200
 
 
+async def test_only_visitors_with_the_token_act_with_the_consoles_credentials(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
+    await kv.put("k", "card-4111")
+    options = Options(port=0, token="t0ken", allow_writes=True)
+    async with Console(ClusterAccess((endpoint,), timeout=30), options) as console:
+        stranger = FormClient(console.url)
+        for path in (*(route.path for route in ROUTES), "/events", "/members/snapshot"):
+            await stranger.get(f"{path}?key={namespace}k&token=wr%F6ng")
+            assert (stranger.status, "card-4111" in stranger.body) == (401, False)
+        xsrf = stranger.form("/sign-in").fields["_xsrf"]
+        await stranger.send(Form(f"/keys/edit?key={namespace}new", {"_xsrf": xsrf}), value="x", step="write")
+        assert (stranger.status, await kv.get("new")) == (401, None)
+        assert "nobody can sign in: open the address" in await stranger.press("Sign in", user="ann", password="x")
+
+        operator = FormClient(console.url)
+        assert "card-4111" in await operator.get(f"/keys?key={namespace}k&token=t0ken")
+        assert "t0ken" not in operator.path
+        for_the_browser = console.url_with_token(single_use=True)
+        for visitor, status in ((FormClient(console.url), 200), (stranger, 401)):
+            await visitor.get(for_the_browser)
+            assert visitor.status == status
+
+
 async def test_csp_forbids_external_resources_and_inline_scripts(ann: FormClient) -> None:
     await ann.get("/")
     policy = ann.headers["Content-Security-Policy"]

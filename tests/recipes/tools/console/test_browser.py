@@ -7,10 +7,10 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import pytest
 from pydantic import BaseModel
@@ -43,6 +43,19 @@ def browser(_shared_browser: Browser) -> Browser:
 Console = Callable[[str], str]
 
 
+@contextmanager
+def running_console(endpoint: str, *flags: str) -> Iterator[str]:
+    """Run ``kvctl console``, and yield the address that it prints."""
+    flags += ("--endpoints", endpoint, "--listen", "127.0.0.1:0", "--open=false", "--command-timeout=30s")
+    command = [sys.executable, "-m", "recipes.ctl", "console", *flags]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout is not None
+            yield process.stdout.readline().split()[4]
+        finally:
+            process.terminate()
+
+
 @pytest.fixture(scope="module")
 def console() -> Iterator[Console]:
     """Starts ``kvctl console`` for a server, once for each; answers its address."""
@@ -50,12 +63,7 @@ def console() -> Iterator[Console]:
 
         @cache
         def start(endpoint: str) -> str:
-            flags = ["--endpoints", endpoint, "--listen", "127.0.0.1:0", "--open=false", "--command-timeout=30s"]
-            command = [sys.executable, "-m", "recipes.ctl", "console", *flags]
-            process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
-            stack.callback(process.terminate)
-            assert process.stdout is not None
-            return process.stdout.readline().split()[4].rstrip("/")
+            return stack.enter_context(running_console(endpoint, "--public")).rstrip("/")
 
         yield start
 
@@ -340,12 +348,34 @@ class DocumentedNginx(ServerProcess):
         return self.args
 
 
-def test_console_works_under_a_path_prefix_behind_nginx(
-    browser: Browser, console: Console, node: EmbeddedNode, namespace: str
+class Haproxy(DocumentedNginx):
+    """haproxy before a console, with the same path prefix."""
+
+    def __init__(self, program: str, console: str) -> None:
+        super().__init__(program, console)
+        lines = (
+            f"listen console\nmode http\nbind {self.endpoint}",
+            *(f"timeout {kind} 60s" for kind in ("connect", "client", "server")),
+            "http-request return status 200 if { path /health }",
+            "http-request replace-path /console/(.*) /\\1",
+            "http-request set-header X-Forwarded-Prefix /console",
+            f"server console {urlsplit(console).netloc}\n",
+        )
+        (self.data_dir / "conf").write_text("\n".join(lines))
+        self.args = [program, "-db", "-f", str(self.data_dir / "conf")]
+
+
+@pytest.mark.parametrize(("name", "kind"), [("nginx", DocumentedNginx), ("haproxy", Haproxy)])
+def test_console_works_under_a_path_prefix_behind_a_proxy(
+    browser: Browser, node: EmbeddedNode, namespace: str, name: str, kind: type[DocumentedNginx]
 ) -> None:
-    program = installed("nginx") or pytest.skip("nginx is not installed")
-    with DocumentedNginx(program, console(node.endpoint)) as nginx, Client(node.endpoint, timeout=30) as kv:
-        browser.open(f"{nginx.client_url}/console")
+    program = installed(name) or pytest.skip(f"{name} is not installed")
+    with (
+        running_console(node.endpoint) as printed,
+        kind(program, printed.partition("/?")[0]) as proxy,
+        Client(node.endpoint, timeout=30) as kv,
+    ):
+        browser.open(f"{proxy.client_url}/console/?{urlsplit(printed).query}")
         browser.click("Keys", within="nav")
         browser.open(f"{browser.driver.current_url}?key={namespace}k")
         with browser.comes("through the proxy"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Iterator
 
@@ -95,6 +96,64 @@ async def test_console_key_search_is_paginated(root: FormClient, store: Client) 
     assert "Finished searching 300 keys" in root.text
     await root.get("/search?for=%3Cb%3E7%3C&below=many/")
     assert root.links("/keys?key=many/") == ["/keys?key=many/007"]
+
+
+async def test_console_refuses_root_without_a_password(root: FormClient, store: Client) -> None:
+    await root.get("/users")
+    assert "Enter a password for root" in await root.press("Add", user="root", password="")
+    assert not await store.auth.users()
+
+
+async def test_console_asks_before_it_grants_all_keys(root: FormClient, store: Client) -> None:
+    await store.auth.add_role("app")
+    await root.get("/users")
+    assert "Let the role app read every key?" in await root.press("Grant", role="app", access="read", keys="")
+    assert not await store.auth.permissions("app")
+    await root.press("Grant all keys")
+    assert "app read every key" in root.text
+
+
+async def test_console_keeps_the_draft_of_a_duplicate_user(root: FormClient, store: Client) -> None:
+    await store.auth.add_user("ann", "old")
+    await root.get("/users")
+    await root.press("Add", user="ann", password="hunt3r")
+    assert (root.status, "already exists" in root.text) == (409, True)
+    assert '<input name="user" value="ann"' in root.body
+    assert "hunt3r" not in root.body
+
+
+async def test_console_sets_a_password_as_typed_and_asks_for_it_once_auth_is_enabled(
+    root: FormClient, store: Client
+) -> None:
+    await store.auth.add_user("root", "old")
+    await store.auth.grant_role("root", "root")
+    await root.get("/users?user=root")
+    await root.press("Change password", password=" new ")
+    await root.get("/users")
+    await root.press("Enable authentication")
+    await root.press("Enable authentication", sure="users")
+    await root.get("/")
+    assert (root.status, "unreachable" in root.text) == (401, False)
+    await root.press("Sign in", user="root", password=" new ")
+    assert root.status == 200
+
+
+async def test_console_keeps_drafts_during_an_outage(server: ServerProcess, store: Client) -> None:
+    await store.put("app", "{}")
+    async with Console(ClusterAccess((server.endpoint,), timeout=2), Options(port=0)) as console:
+        tabs = [FormClient(console.url) for _ in range(3)]
+        for tab, path in zip(tabs, ("/keys/edit?key=app", "/configurations/publish?key=app", "/users"), strict=True):
+            await tab.get(path)
+        await asyncio.to_thread(server.stop)
+        await asyncio.gather(
+            tabs[0].press("Preview changes", value="[111]"),
+            tabs[1].press("Preview changes", document="[111]"),
+            tabs[2].press("Add", user="[111]"),
+        )
+        for tab in tabs:
+            assert tab.status == 503
+            assert "[111]" in tab.forms()[0].fields.values()
+        assert "The cluster is unreachable" in tabs[0].text
 
 
 async def test_console_manages_users_and_roles_before_auth_is_enabled(root: FormClient) -> None:

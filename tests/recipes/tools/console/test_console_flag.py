@@ -53,7 +53,9 @@ def is_there(address: str) -> bool:
 def test_server_started_with_the_console_option_serves_a_web_console_that_exits_with_it() -> None:
     with NodeProcess(args=["--console", "--console-listen=127.0.0.1:0"]) as node:
         address = address_of(node)
-        assert get(address, "/keys")[0] == 200
+        assert get(address, "/keys")[0] == 401
+        printed = urlsplit(json.loads(wait_for(node, "serving the console"))["address"])
+        assert get(address, f"/keys?{printed.query}")[0] == 303
         node.kill()
         until(lambda: not is_there(address), "it outlives its node")
 
@@ -62,7 +64,7 @@ def test_console_of_a_tls_node_requires_sign_in_once_auth_is_enabled(tmp_path: P
     """Also where the certificate that the console shows is that of a user, here of root."""
     ca = TestAuthority(tmp_path)
     flags = [*ca.server("root").flags(), f"--trusted-ca-file={ca.file}", "--client-cert-auth"]
-    node = NodeProcess(args=[*flags, "--console", "--console-listen=127.0.0.1:0"])
+    node = NodeProcess(args=[*flags, "--console", "--console-public", "--console-listen=127.0.0.1:0"])
     node.context = ca.context(ca.client())
     with node:
         address = address_of(node)
@@ -82,7 +84,7 @@ def test_console_of_a_tls_node_requires_sign_in_once_auth_is_enabled(tmp_path: P
 def test_console_without_a_client_certificate_logs_which_server_option_provides_one(tmp_path: Path) -> None:
     ca, clients = TestAuthority(tmp_path), TestAuthority(tmp_path, "clients")
     flags = [*ca.server().flags(), f"--trusted-ca-file={clients.file}"]
-    node = NodeProcess(args=[*flags, "--console", "--console-listen=127.0.0.1:0"])
+    node = NodeProcess(args=[*flags, "--console", "--public", "--console-listen=127.0.0.1:0"])
     node.context = ca.context(clients.client())
     with node:
         wait_for(node, "the console cannot connect to this node")
@@ -105,9 +107,9 @@ def test_console_serves_https_with_secure_cookies(tmp_path: Path, node: Embedded
             url = urlsplit(process.stdout.readline().split()[4])
             assert url.scheme == "https"
             connection = http.client.HTTPSConnection(url.netloc, timeout=SECONDS_MAX, context=ca.context())
-            connection.request("GET", "/")
+            connection.request("GET", f"/?{url.query}")
             answer = connection.getresponse()
-            assert answer.status == 200
+            assert answer.status == 303
             assert "Secure" in str(answer.getheader("Set-Cookie"))
             connection.close()
         finally:

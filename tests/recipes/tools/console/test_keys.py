@@ -135,7 +135,8 @@ async def test_console_edits_binary_values_as_hex_and_preserves_line_endings(
     assert (await kv.get("bytes")).value == b"\x00\xfe"  # type: ignore[union-attr]
     await ann.get(f"/keys/edit?key={top}bytes")
     await ann.send(ann.form("/keys/edit"), value="zz", step="review")
-    assert ann.status == 400
+    assert (ann.status, ann.form("/keys/edit").fields["value"]) == (400, "zz")
+    assert "two hexadecimal digits" in ann.text
     await kv.put("lines", b"a\r\nb\r\n")
     await ann.get(f"/keys/edit?key={top}lines")
     await ann.send(ann.form("/keys/edit"), value="a\r\nc\r\n", step="write")
@@ -154,8 +155,53 @@ async def test_console_creates_and_deletes_a_key(kv: Client, ann: FormClient, to
     await kv.put("new", "changed meanwhile")
     await ann.send(form)
     assert "changed meanwhile" in ann.text
+    assert "so it was not deleted" in ann.text
     await ann.send(ann.form("/keys/delete"))
     assert await kv.get("new") is None
+
+
+@pytest.mark.parametrize("others", [4, 40])
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_console_shows_the_history_of_a_short_lived_key(
+    kv: Client, ann: FormClient, top: str, others: int, is_compacted: bool
+) -> None:
+    start = await kv.put("other", "x")
+    if is_compacted:
+        await kv.compact(start.revision)
+    await kv.put("k", "its last value")
+    await kv.delete("k")
+    for number in range(others):
+        await kv.put(f"k{number}", "x")
+    assert "its last value" in await ann.get(f"/keys?key={top}k")
+    assert "compacted" not in ann.text
+
+
+@pytest.mark.parametrize(
+    ("start", "shown"),
+    [(b"\xff" * 4999, "ff 42"), (b"word " * 44_200, "word B"), (b"line\n" * 44_200, "+ B")],
+    ids=["bytes", "one line", "lines"],
+)
+async def test_console_compares_the_ends_of_large_values(
+    kv: Client, ann: FormClient, top: str, start: bytes, shown: str
+) -> None:
+    old, new = [(await kv.put("k", start + end)).revision for end in (b"A", b"B")]
+    await ann.get(f"/keys?key={top}k&old={old}&new={new}")
+    difference = ann.text.partition("From revision")[2]
+    assert shown in difference
+    assert len(difference) < 1000
+
+
+@pytest.mark.parametrize(
+    ("key", "stored"), [("ports.yaml", "[80, 443]"), ("ports", "[80, 443]"), ("ports", '{"a":[80,443]}')]
+)
+async def test_console_keeps_a_single_line_that_stops_being_json(
+    kv: Client, ann: FormClient, top: str, key: str, stored: str
+) -> None:
+    await kv.put(key, stored)
+    await ann.get(f"/keys/edit?key={top}{key}")
+    await ann.press("Preview changes", value=ann.form("/keys/edit").fields["value"].replace("443", "https"))
+    await ann.send(ann.form("/keys/edit"), step="write")
+    assert (await kv.get(key)).text == stored.replace("443", "https")  # type: ignore[union-attr]
 
 
 async def test_key_version_history_is_paginated_newest_first_and_stops_at_the_compacted_revision(kv: Client) -> None:

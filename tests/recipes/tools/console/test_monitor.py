@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 
 import pytest
@@ -13,6 +14,9 @@ from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.inventory.alerts.monitor import Monitor
 from recipes.client.cluster import Cluster
 from recipes.errors import DeadlineExceededError
+from recipes.testing import EmbeddedCluster
+from tests.recipes.tools.console.form_client import FormClient
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
@@ -33,6 +37,24 @@ async def test_console_identifies_the_leader_even_if_the_member_list_request_tim
         monitor.check()
     finally:
         await monitor.close()
+
+
+@pytest.mark.processes
+async def test_overview_reports_a_lost_quorum_without_waiting_for_the_silent_members(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("recipes._tools.inventory.alerts.monitor.RESPONSE_SECONDS_MAX", 600)
+    with EmbeddedCluster(3) as cluster:
+        async with server.Console(ClusterAccess(cluster.endpoints, timeout=600), Options(port=0)) as console:
+            ann = FormClient(console.url)
+            assert "The leader is" in await ann.get("/")
+            for member in await asyncio.to_thread(lambda: (cluster.leader(), cluster.followers()[0])):
+                member.kill()
+
+            async def has_alert() -> bool:
+                return "The cluster has no leader" in await ann.get("/")
+
+            await eventually(has_alert)
 
 
 async def test_console_accepts_connections_only_after_its_first_member_poll(
