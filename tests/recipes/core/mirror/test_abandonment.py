@@ -136,7 +136,7 @@ def test_view_warns_after_its_event_loop_was_closed_without_a_shutdown(
 @each_kind
 @needs_fork
 @pytest.mark.asyncio
-async def test_forked_child_warns_unless_it_reads_on_an_event_loop(
+async def test_forked_child_does_not_warn_with_or_without_an_event_loop(
     kv: recipes.Client, kind: Kind, caplog: pytest.LogCaptureFixture
 ) -> None:
     def read() -> list[str]:
@@ -148,9 +148,29 @@ async def test_forked_child_warns_unless_it_reads_on_an_event_loop(
         return read()
 
     async with kind.create(recipes, kv) as view:
-        assert in_child(read) == repr(["no event loop uses it in this forked process"])
+        assert in_child(read) == "[]"
         assert in_child(lambda: asyncio.run(read_on_loop())) == "[]"
         assert read() == []
+
+
+@needs_fork
+@pytest.mark.parametrize("has_service", [False, True])
+@pytest.mark.asyncio
+async def test_first_read_in_a_forked_child_without_an_event_loop_sees_the_latest_change(
+    kv: recipes.Client, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch, has_service: bool
+) -> None:
+    def change_and_read() -> tuple[int, int]:
+        with sync.Client(endpoint, namespace=namespace) as operator:
+            operator.put("common", {"size": 2})
+            first = view.current.size
+            operator.put("c", {"size": 3})
+            until(lambda: view.current.size == 3)
+        return first, view.current.size
+
+    monkeypatch.setattr(abandonment, "CATCH_UP_SECONDS_MAX", SECONDS_MAX)
+    client = recipes.Service("shop", endpoints=endpoint, namespace=namespace).client if has_service else kv
+    async with recipes.HotConfig(client, "c", model=Settings, default=Settings(), base="common") as view:
+        assert in_child(change_and_read) == "(2, 3)"
 
 
 @needs_fork
