@@ -63,7 +63,7 @@ def test_new_object_does_not_get_the_token_that_its_predecessor_overrode() -> No
 
 def test_moved_item_keeps_its_placeholder() -> None:
     written = Writer({"hooks": [BANK]}, Settings).update({"hooks": [Hook(url="chat"), Hook(url="bank")]})
-    assert [hook["token"] for hook in written["hooks"]] == ["", "$TOKEN"]
+    assert [hook.get("token") for hook in written["hooks"]] == [None, "$TOKEN"]
 
 
 def test_entry_under_another_key_keeps_its_placeholder() -> None:

@@ -30,7 +30,7 @@ async def test_update_runs_no_callback_of_a_mapping_that_its_format_reorders(kv:
     settings.on_change("options")(lambda old, new: calls.put("options"))
     settings.on_change("size")(lambda old, new: calls.put("size"))
     async with asyncio.timeout(SECONDS), settings:
-        await settings.update(size=2)
+        await settings.update(size=2, options=settings.current.options)
         assert await calls.get() == "size"
         assert list(settings.current.options) == ["name", "tls"]
     assert calls.empty()

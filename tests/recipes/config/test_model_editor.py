@@ -51,8 +51,8 @@ def with_base(default: Any, base: Any) -> Any:
     return loader.load([{b"": json.dumps(base).encode()}, {}])
 
 
-def test_first_write_stores_constant_defaults_but_no_derived_value() -> None:
-    expected = {"db": {"host": "old"}, "price": 12}
+def test_first_write_stores_neither_a_default_nor_a_derived_value() -> None:
+    expected = {"price": 12}
     assert editor_of(Shop).edit(None, {"price": 12}, Shop()) == expected
     assert published(Shop(price=12)) == expected
 
@@ -86,7 +86,7 @@ def test_derived_value_that_equals_its_default_is_not_stored() -> None:
                 self.debug = self.name == "dev"
             return self
 
-    assert published(Stage()) == {"name": "prod"}
+    assert published(Stage(name="prod")) == {"name": "prod"}
 
 
 def test_computed_field_is_not_stored() -> None:
@@ -165,7 +165,7 @@ def test_no_value_of_a_factory_or_a_secret_default_is_stored(monkeypatch: pytest
     default = Private()
     binding = Binding("c", Private, "json")
     binding.generated.remember(default)
-    expected = {"price": 2, "tags": ["constant"], "labels": [], "db": {"host": "old"}, "signer": {}}
+    expected = {"price": 2}
     assert ModelEditor(binding).edit(None, {"price": 2}, default) == expected
     assert json.loads(ModelEditor(binding).write(Private(price=2))) == expected
 

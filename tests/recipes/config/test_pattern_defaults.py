@@ -1,4 +1,4 @@
-"""A document holds only the text of a pattern, so a default with other flags stays out of it."""
+"""A document holds only the text of a pattern, so a pattern with other flags stays out of it."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import re
 from typing import Any
 
 import pytest
-from pydantic import create_model
+from pydantic import BaseModel, create_model
 
+from recipes import ConfigInvalidError
+from recipes.config.model.binding import Binding
+from recipes.config.writing.model_editor import ModelEditor
 from tests.recipes.config.writer import Writer
 
 Pattern = re.Pattern[str]
@@ -15,7 +18,7 @@ SPAM = re.compile("spam", re.IGNORECASE)
 
 
 def stored_filters(kind: Any, default: object) -> list[Any]:
-    """Return what each write that stores defaults makes of a nested model with such a field."""
+    """Return what each write makes of a nested model with such a field."""
     group: Any = create_model("Filter", blocked=(kind, default), limit=(int, 5), action=(str, "drop"))
     writer = Writer({}, create_model("Settings", filter=(group, group()), filters=(list[group], [])))
     return [
@@ -38,9 +41,21 @@ def stored_filters(kind: Any, default: object) -> list[Any]:
     ids=["single", "verbose", "list", "set", "mapping", "key"],
 )
 def test_default_with_flags_is_not_stored(kind: Any, default: object) -> None:
-    assert stored_filters(kind, default) == [{"limit": 6, "action": "drop"}] * 3
+    assert stored_filters(kind, default) == [{"limit": 6}] * 3
+
+
+class Blocklist(BaseModel):
+    blocked: Pattern = re.compile("nobody")
 
 
 @pytest.mark.parametrize("text", ["spam", "(?i)spam"])
-def test_default_whose_text_has_all_its_flags_is_stored(text: str) -> None:
-    assert [group["blocked"] for group in stored_filters(Pattern, re.compile(text))] == [text] * 3
+def test_pattern_whose_text_has_all_its_flags_is_stored(text: str) -> None:
+    assert Writer({}, Blocklist).update({"blocked": re.compile(text)}) == {"blocked": text}
+
+
+def test_write_of_a_pattern_that_would_lose_its_flags_is_refused() -> None:
+    editor = ModelEditor(Binding("c", Blocklist, "json"))
+    with pytest.raises(ValueError, match=r"write them inline, such as \(\?i\)"):
+        editor.edit({}, {"blocked": SPAM}, None)
+    with pytest.raises(ConfigInvalidError, match="write them inline"):
+        editor.write(Blocklist(blocked=SPAM))

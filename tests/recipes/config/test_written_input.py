@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import secrets
 from typing import Annotated, Any
 
@@ -11,7 +12,9 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, SecretStr, model_validator
 from pydantic_settings import BaseSettings
 
-from recipes import Client, ConfigInvalidError, Flag, HotConfig
+from recipes import Client, Flag, HotConfig
+from recipes.config.model.binding import Binding
+from recipes.config.writing.model_editor import ModelEditor
 from tests.recipes.config.writer import Expanded, Write, Writer, both_writes
 from tests.support.interceptor import Requests
 
@@ -242,20 +245,21 @@ def test_update_keeps_the_rest_of_a_nested_model_that_is_stored_under_a_legacy_n
 
     assert Writer({"database": {"host": "a"}}, Renamed).update({"db.port": 2}) == {"database": {"host": "a", "port": 2}}
     written = Writer({"unknown": {}}, Renamed).update({"db.port": 2})
-    assert written == {"unknown": {}, "db": {"host": "localhost", "port": 2}}
+    assert written == {"unknown": {}, "db": {"port": 2}}
 
 
-def test_later_update_stores_only_the_defaults_of_new_objects_and_groups() -> None:
+def test_update_stores_only_the_chosen_fields_of_new_objects_and_groups() -> None:
     writer = Writer({}, Shop)
-    assert writer.update({"db.host": "a"}) == {"db": {"host": "a", "port": 1}}
+    assert writer.update({"db.host": "a"}) == {"db": {"host": "a"}}
     assert writer.update({"db": Database(host="a")}) == {"db": {"host": "a"}}
-    assert writer.update({"spare": Database(host="a")}) == {"spare": {"host": "a", "port": 1}}
-    assert writer.update({"beta.percent": 9})["beta"].keys() == {"enabled", "percent", "allow", "deny", "salt"}
+    assert writer.update({"spare": Database(host="a")}) == {"spare": {"host": "a"}}
+    assert writer.update({"spare": Database(host="a", port=1)}) == {"spare": {"host": "a", "port": 1}}
+    assert writer.update({"beta.percent": 9}) == {"beta": {"percent": 9}}
 
 
 def test_defaults_of_a_new_object_are_not_stored_where_they_could_override_the_environment() -> None:
     written = Writer({}, ShopWithEnvironment).update({"spare": Database(host="a"), "providers": [Provider(name="a")]})
-    assert written == {"spare": {"host": "a"}, "providers": [{"name": "a", "key": ""}]}
+    assert written == {"spare": {"host": "a"}, "providers": [{"name": "a"}]}
 
 
 @both_writes
@@ -288,17 +292,19 @@ class Regional(BaseModel):
 
 
 @pytest.mark.asyncio
-async def test_first_update_logs_the_names_of_the_defaults_once_they_are_stored(
-    kv: Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.INFO, "recipes")
-    config = HotConfig(kv, "c", model=Regional, default=Regional())
-    with pytest.raises(ConfigInvalidError):
-        await config.update(size="invalid")
-    await config.update(size=2)
-    await config.update(size=3)
-    (record,) = [one for one in caplog.records if "first update" in one.getMessage()]
-    assert (record.levelno, record.args) == (logging.INFO, ("c", "db.host, db.port, quotas"))
+async def test_first_update_stores_no_default(kv: Client) -> None:
+    await HotConfig(kv, "c", model=Regional, default=Regional()).update(size=2)
+    assert (await kv.get("c")).json() == {"size": 2}
+
+
+def test_tree_that_needs_a_key_stores_no_default_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DB_PASSWORD", "s3cret")
+
+    class Plain(BaseModel):
+        password: str = os.environ["DB_PASSWORD"]
+        size: int = 4
+
+    assert json.loads(ModelEditor(Binding("c", Plain, None)).write(Plain())) == {"size": 4}
 
 
 @pytest.mark.asyncio
