@@ -1,7 +1,7 @@
 """The cache file of a configuration, which stays usable when a deploy changes the bases.
 
-If a deploy changes ``base=``, the cache file still supplies the documents that it has. During an outage, a new base
-counts as empty if you pass ``default=``. Without a default, the start fails.
+If a deploy changes ``base=``, the cache file still supplies the documents that it has. During an outage, the start then
+fails for a new base, unless you pass ``default=`` and ``wait=False``.
 """
 
 from __future__ import annotations

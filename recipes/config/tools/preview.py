@@ -12,6 +12,7 @@ from recipes.config.hot_config import HotConfig
 from recipes.config.reading.layer import Layer, Stored
 from recipes.config.reading.loader import Candidate, Invalid, LoadedConfig
 from recipes.config.reading.selection import Choice
+from recipes.config.reading.start_checks import suspects
 from recipes.config.reporting.reports import Reports
 from recipes.errors import ConfigInvalidError, UnavailableError
 
@@ -50,8 +51,8 @@ async def preview_start(config: HotConfig[Any]) -> Preview:
     if not all(state.is_reachable for state in stored):
         raise UnavailableError(f"configuration {config.store.key} cannot be read: the cluster is unreachable")
     if isinstance(loaded, Invalid):
-        index = -1 if loaded.layer is None else loaded.layer
-        return Preview([_refusal(layers[index], stored[index].active, loaded.error, None)], None)
+        layer, state = next(iter(suspects(loaded, layers, stored)), (layers[-1], stored[-1]))
+        return Preview([_refusal(layer, state.active, loaded.error, None)], None)
     refusals = [
         _refusal(layer, rejected, error, choice.candidate.version)
         for layer, choice in zip(layers, choices, strict=True)
@@ -73,17 +74,16 @@ async def _choose(
 ) -> tuple[list[Stored], LoadedConfig[Any] | Invalid, list[Choice]]:
     layers = config._layers
     # Reports are written by a task of their own, which is not started here.
-    reports = [Reports(config._client, one.key, one.instance.name, None, "") for one in layers]
+    reports = [Reports(config._client, one.key, one.instance.name, None, config._service) for one in layers]
     try:
         await concurrently(*map(Layer.start, layers, reports, cached))
         stored = [layer.read() for layer in layers]
-        selection = config._selection(stored)
-        loaded = await selection.run()
+        loaded, choices = await config._choose(stored)
     finally:
         await config.close()
-    return stored, loaded, selection.choices
+    return stored, loaded, choices
 
 
 def _refusal(layer: Layer, rejected: Candidate, error: ConfigInvalidError, fallback: int | None) -> Refusal:
-    is_tree = layer._store._format is None
+    is_tree = layer.store._format is None
     return Refusal(layer.key, is_tree, rejected.version, rejected.is_staged, error.reason, fallback)

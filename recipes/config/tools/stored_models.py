@@ -77,7 +77,7 @@ async def read_models(client: Client, key: str, services: Collection[str]) -> St
 
 def layouts_read_by(config: HotConfig[Any]) -> set[tuple[str, str]]:
     """Return each key that a configuration reads, and whether as a ``"document"`` or as a ``"tree"``."""
-    return {(layer.key, "tree" if layer._store._format is None else "document") for layer in config._layers}
+    return {(layer.key, "tree" if layer.store._format is None else "document") for layer in config._layers}
 
 
 def layout_in(schema: Schema) -> str:

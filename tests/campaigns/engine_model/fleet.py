@@ -12,7 +12,7 @@ from typing import Any
 import recipes
 import recipes.sync
 from kvserver.errors import Code
-from recipes.errors import ClientError, is_transient
+from recipes.errors import ClientError, ConfigInvalidError, is_transient
 from tests.campaigns.engine_model import seams
 from tests.campaigns.engine_model.network import HOST, Network
 from tests.campaigns.engine_model.script import Deploy, Script
@@ -103,6 +103,10 @@ class Program:
 
     def on_started(self, worker: Worker) -> None:
         """Its service has started."""
+
+    def on_invalid_settings(self, worker: Worker, error: ConfigInvalidError) -> None:
+        """Its service has not started, because it rejects the stored settings. It is about to be restarted."""
+        raise error
 
     def on_drain(self, worker: Worker) -> None:
         """It is asked to stop."""
@@ -217,6 +221,10 @@ class Fleet:
             may_be_fault = error.code == Code.PERMISSION_DENIED or is_transient(error)
             if not may_be_fault or not self.had_fault(worker, worker.created_at):
                 raise
+            self._end(worker, None)
+            return
+        except ConfigInvalidError as error:
+            self._program.on_invalid_settings(worker, error)
             self._end(worker, None)
             return
         worker.has_started = True

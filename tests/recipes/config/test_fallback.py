@@ -37,6 +37,11 @@ async def starts_with(network: Network, key: str = "c", **options: object) -> tu
         return in_use(config)
 
 
+async def fails_to_start(network: Network, **options: object) -> None:
+    with pytest.raises(ConfigInvalidError):
+        await starts_with(network, **options)
+
+
 @pytest.mark.parametrize("order", list(itertools.permutations(["history", "copy", "cache"])), ids="-".join)
 async def test_newest_fallback_wins_whichever_source_has_it(
     kv: Client, network: Network, store: ConfigStore, tmp_path: Path, order: tuple[str, ...]
@@ -73,6 +78,8 @@ async def test_unreadable_source_does_not_hide_the_others(
     await kv.put("c", {"size": 0})
     if failed == "c":
         network.hold_read("c").set()  # the first read is that of the active version
+    if failed == LAST_GOOD:
+        network.hold_read(LAST_GOOD).set()  # every start reads it once, before the search
     network.fail_read(failed)
     assert await starts_with(network) == (1, good)
 
@@ -113,7 +120,7 @@ async def test_search_covers_20_earlier_revisions(kv: Client, network: Network) 
         await kv.put("c", {"size": -number})
     assert await starts_with(network) == (1, good)
     await kv.put("c", "{")
-    assert await starts_with(network) == (DEFAULT_SIZE, 0)
+    await fails_to_start(network)
 
 
 async def test_search_finds_a_version_that_was_replaced_by_the_next_revision(kv: Client, network: Network) -> None:
@@ -127,20 +134,20 @@ async def test_search_does_not_go_back_beyond_a_deletion(kv: Client, network: Ne
     await kv.put("c", {"size": 1})
     await kv.delete("c")
     await kv.put("c", "{")
-    assert await starts_with(network) == (DEFAULT_SIZE, 0)
+    await fails_to_start(network)
     assert network.reads.count("c") == 2
 
 
 async def test_copy_from_a_replaced_store_is_no_fallback(kv: Client, network: Network) -> None:
     active = await put(kv, "c", "{")
     await put_last_good(kv, 2, active + 1)
-    assert await starts_with(network) == (DEFAULT_SIZE, 0)
+    await fails_to_start(network)
 
 
 async def test_partial_writes_of_a_tree_that_was_never_valid_are_no_fallback(kv: Client, network: Network) -> None:
     await kv.put("c/size", "2")
     await kv.put("c/low", "200")
-    assert await starts_with(network, tree=True) == (DEFAULT_SIZE, 0)
+    await fails_to_start(network, tree=True)
 
 
 @pytest.mark.parametrize("source", ["revisions", "copy"])
@@ -193,7 +200,7 @@ async def test_deleted_document_is_kept_from_one_search_at_the_start(kv: Client,
         await store.stage({"size": 2}, labels=OTHERS)  # this causes another reload
         await network.settle()
         assert (in_use(config), config.refused, network.problems) == ((1, good), 1, [REJECTED])
-    assert sorted(network.reads) == sorted([head, "c@staged", HISTORY, LAST_GOOD])
+    assert sorted(network.reads) == sorted([head, "c@staged", HISTORY, LAST_GOOD, LAST_GOOD])
     assert not await kv.range("c@refused/", prefix=True)
 
 
@@ -206,8 +213,9 @@ async def test_deleted_document_is_kept_from_the_copy_of_a_running_process(kv: C
 
 
 async def test_deletion_of_a_document_that_was_never_valid_ends_the_rejection(kv: Client, network: Network) -> None:
-    await kv.put("c", "{")
     async with pool_config(network, on_deleted="keep") as config:
+        await kv.put("c", "{")
+        await config.wait_refused(timeout=SECONDS_MAX)
         await kv.delete("c")
         await network.settle()
         assert (in_use(config), config.last_error, network.problems) == ((DEFAULT_SIZE, 0), None, [])
@@ -225,8 +233,12 @@ async def test_cached_version_that_a_new_model_rejects_is_no_fallback(
     await store.publish({"size": 1})
     await starts_with(network, cache=tmp_path / "cache")
     network.is_cut = is_cut
-    found = await starts_with(network, model=Stricter, default=Stricter(), cache=tmp_path / "cache")
-    assert found == ((DEFAULT_SIZE, 0) if is_cut else (5, good))
+    options = {"model": Stricter, "default": Stricter(), "cache": tmp_path / "cache"}
+    if is_cut:
+        with pytest.raises(ConfigInvalidError, match="came from the cache file"):
+            await starts_with(network, **options)
+    else:
+        assert await starts_with(network, **options) == (5, good)
     # In an outage, each source would delay the start by the client's timeout.
     assert (HISTORY in network.reads) is not is_cut
 
@@ -262,7 +274,7 @@ async def test_store_wins_over_a_cached_version_with_the_same_number(
     assert await starts_with(network, cache=cache) == (1, good)
 
 
-async def test_cached_version_from_a_replaced_store_is_not_left_as_a_copy(
+async def test_cached_version_from_a_replaced_store_is_left_as_a_copy_only_for_that_rejection(
     kv: Client, network: Network, store: ConfigStore, tmp_path: Path
 ) -> None:
     version = await put(kv, "c", {"size": 2})
@@ -275,10 +287,15 @@ async def test_cached_version_from_a_replaced_store_is_not_left_as_a_copy(
     async with pool_config(network, cache=cache) as config:
         await network.settle()
         assert in_use(config) == (2, version + 1000)
-        assert (len(await store.refusals()), await kv.get(LAST_GOOD)) == (1, None)
+        assert len(await store.refusals()) == 1
+    assert await starts_with(network) == (2, version + 1000)
+    await kv.put("c", {"size": 3})
+    good = await put(kv, "c", {"size": 5})
+    await kv.put("c", "[")
+    assert await starts_with(network) == (5, good)
 
 
-async def test_start_error_suggests_a_rollback_only_if_a_version_is_stored(kv: Client, network: Network) -> None:
+async def test_start_error_suggests_a_correction_only_if_a_version_is_stored(kv: Client, network: Network) -> None:
     with pytest.raises(ConfigInvalidError) as missing:
         await pool_config(network, default=None).open()
     version = await put(kv, "c", {"low": 200})
@@ -296,7 +313,7 @@ async def test_after_an_outage_a_deleted_document_is_loaded_only_if_it_is_to_be_
     await ConfigStore(kv, deleted).publish({"size": 1})
     await kv.delete(deleted)
     network.is_cut = True
-    async with pool_config(network, base="common", on_deleted=on_deleted) as config:
+    async with pool_config(network, base="common", on_deleted=on_deleted, wait=False) as config:
         await network.restore()
         assert (config.current.size, config.refused) == ((1, 1) if on_deleted == "keep" else (DEFAULT_SIZE, 0))
 
@@ -318,7 +335,7 @@ async def test_after_an_outage_a_fallback_is_found_although_its_base_is_read_las
     network.is_cut = True
     network.fail_read("common")
     release = network.hold_read("common")
-    async with pool_config(network, base="common") as config:
+    async with pool_config(network, base="common", wait=False) as config:
         network.is_cut = False
         await config.wait_refused(timeout=SECONDS_MAX)
         release.set()
@@ -351,14 +368,12 @@ async def test_cache_keeps_the_layers_that_still_apply_after_the_bases_have_chan
     write_cache(tmp_path / "cache", kv, {"a": {"size": 1}, "b": {"size": 2}, "c": {"enabled": False}})
     network.is_cut = True
     for _ in range(2):  # the first start rewrites the file
-        async with pool_config(network, key, base=base, cache=tmp_path / "cache") as config:
+        async with pool_config(network, key, base=base, cache=tmp_path / "cache", wait=False) as config:
             assert config.current == expected
 
 
-async def test_start_without_a_default_needs_each_layer_in_the_cache(
-    kv: Client, network: Network, tmp_path: Path
-) -> None:
-    options = {"default": None, "cache": tmp_path / "cache"}
+async def test_start_in_an_outage_needs_each_layer_in_the_cache(kv: Client, network: Network, tmp_path: Path) -> None:
+    options = {"cache": tmp_path / "cache"}
     write_cache(tmp_path / "cache", kv, {"a": {}, "c": {"size": 1}})
     network.is_cut = True
     with pytest.raises(UnavailableError):

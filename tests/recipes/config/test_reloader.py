@@ -56,6 +56,7 @@ async def test_change_during_a_reload_is_applied_after_it(network: Network, stor
 
 
 async def test_change_during_the_first_reload_is_applied_after_it(kv: Client, network: Network) -> None:
+    await kv.put("c", {"size": 1})
     await kv.put("c", {"size": 0})
     search = network.hold_read(HISTORY)
     opening = asyncio.ensure_future(pool_config(network).open())
@@ -195,11 +196,10 @@ async def test_start_that_does_not_wait_prefers_the_cache_to_the_default(
             assert config.current.size == 2
 
 
-@pytest.mark.parametrize("wait", [True, False])
-async def test_start_in_an_outage_is_a_problem_of_each_layer_until_it_is_watched(network: Network, wait: bool) -> None:
+async def test_start_in_an_outage_is_a_problem_of_each_layer_until_it_is_watched(network: Network) -> None:
     network.is_cut = True
     began = now()
-    async with pool_config(network, base="common", wait=wait) as config:
+    async with pool_config(network, base="common", wait=False) as config:
         assert network.problems == [("config_fallback", f"configuration {key}") for key in ("c", "common")]
         assert 0 <= config.stale_seconds <= now() - began
         await network.restore()
@@ -218,10 +218,10 @@ async def test_start_without_a_default_fails_in_an_outage(network: Network) -> N
         await pool_config(network, default=None).open()
 
 
-async def test_start_uses_the_default_after_a_timeout(network: Network) -> None:
+async def test_start_fails_after_a_timeout_and_names_the_settings(network: Network) -> None:
     network.fail_read("c", DeadlineExceededError("no response"))
-    async with pool_config(network) as config:
-        assert in_use(config) == (DEFAULT_SIZE, 0)
+    with pytest.raises(DeadlineExceededError, match="The settings at c could not be read"):
+        await pool_config(network).open()
 
 
 @pytest.mark.parametrize("key", ["c", "c@staged", "common", "common@staged"])

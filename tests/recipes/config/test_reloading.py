@@ -159,19 +159,3 @@ async def test_aborted_canary_is_dropped_although_the_active_version_is_invalid(
     await store.publish("price: 0")
     await store.abort()
     assert (await arrives(config, good)).price == 8
-
-
-@pytest.mark.parametrize(
-    ("arguments", "warning"),
-    [
-        ({"percent": 50}, "drops the labels zone=a"),
-        ({"labels": {"zone": "b"}}, "from 20 to 100"),
-        ({"percent": 50, "labels": {}}, ""),
-    ],
-)
-async def test_widen_warns_of_what_an_omitted_argument_changes(
-    store: ConfigStore, caplog: pytest.LogCaptureFixture, arguments: dict[str, Any], warning: str
-) -> None:
-    await store.stage("{}", percent=20, labels={"zone": "a"})
-    await store.widen(**arguments)
-    assert [warning in text for text in caplog.messages if "widen()" in text] == [True] * bool(warning)

@@ -82,19 +82,18 @@ async def test_hot_config_start_prefers_a_cache_that_is_newer_than_the_history(k
             assert config.current.pool_size == 2
 
 
-async def test_hot_config_starts_with_its_default_when_nothing_valid_is_stored(kv: Client) -> None:
+async def test_hot_config_does_not_start_with_its_default_when_nothing_valid_is_stored(kv: Client) -> None:
     await kv.put("c", '{"pool_size": 0}')
+    config = HotConfig(kv, "c", model=Settings, default=Settings())
     with pytest.raises(ConfigInvalidError):
-        await HotConfig(kv, "c", model=Settings).open()
-    async with HotConfig(kv, "c", model=Settings, default=Settings()) as config:
-        assert (config.current, config.version) == (Settings(), 0)
-        assert config.refused == 1
-        await kv.put("c", '{"pool_size": 7}')
-        await config.wait_for(lambda settings: settings.pool_size == 7, timeout=SECONDS)
+        await config.open()
+    await kv.put("c", '{"pool_size": 7}')
+    async with config:
+        assert config.current.pool_size == 7
 
 
 @pytest.mark.parametrize("stored", ['{"pool_size": 7}', "{"])
-async def test_hot_config_starts_with_its_default_while_the_cluster_is_unreachable(
+async def test_hot_config_without_wait_starts_with_its_default_while_the_cluster_is_unreachable(
     endpoint: str, namespace: str, connect: Connect, monkeypatch: pytest.MonkeyPatch, stored: str
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "CACHED_START_SECONDS", 0.1)
@@ -104,8 +103,8 @@ async def test_hot_config_starts_with_its_default_while_the_cluster_is_unreachab
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.3) as kv:
         proxy.cut()
         with pytest.raises(ClientError):
-            await HotConfig(kv, "c", model=Settings).open()
-        async with HotConfig(kv, "c", model=Settings, default=Settings()) as config:
+            await HotConfig(kv, "c", model=Settings, default=Settings()).open()
+        async with HotConfig(kv, "c", model=Settings, default=Settings(), wait=False) as config:
             assert (config.current, config.version) == (Settings(), 0)
             assert config.stale_seconds > 0
             proxy.restore()

@@ -77,7 +77,7 @@ def test_config_publish_keeps_unknown_fields_of_list_items_and_fails_if_it_would
 def test_config_serialization_keeps_unknown_yaml_fields_as_written() -> None:
     text = "version: 1.10\ncountry: no\nzip: 01234\nquoted: '010'\n"
     editor = ModelEditor(Binding("app", Server, "yaml"))
-    assert editor.write(Server(), read_document(text, "yaml")) == f"host: a\n{text}"
+    assert editor.write(Server(), read_document(text, "yaml")) == text
 
 
 @pytest.mark.asyncio
@@ -88,8 +88,9 @@ async def test_strict_config_publish_drops_misspelled_fields_but_refuses_to_drop
         pass
 
     await kv.put("app@schema", Binding("app", Newer, "json").shared_schema())
-    await kv.put("app", '{"rate": 2}')
     async with HotConfig(kv, "app", model=Strict, default=Strict()) as config:
+        await kv.put("app", '{"rate": 2}')
+        await config.wait_refused(timeout=SECONDS)
         with pytest.raises(ConfigInvalidError, match="it would drop rate, which another version"):
             await config.publish(Strict(limit=7))
         await kv.put("app", '{"limt": 2}')
@@ -103,8 +104,9 @@ async def test_strict_config_publish_drops_misspelled_fields_if_no_schema_is_sto
     class Strict(Older, extra="forbid"):
         pass
 
-    await kv.put("app", '{"limt": 2}')
     async with HotConfig(kv, "app", model=Strict, default=Strict(), store_schema=False) as config:
+        await kv.put("app", '{"limt": 2}')
+        await config.wait_refused(timeout=SECONDS)
         await config.publish(Strict(limit=7))
         await config.wait_for(lambda settings: settings.limit == 7, timeout=SECONDS)
 
@@ -193,7 +195,7 @@ def test_config_serialization_stores_an_explicit_value_that_overrides_an_environ
 
 
 @pytest.mark.usefixtures("_environment")
-def test_config_serialization_stores_constant_defaults_but_not_environment_variable_defaults() -> None:
+def test_config_serialization_stores_a_default_only_if_it_was_set() -> None:
     class Plain(BaseModel):
         pool: int = 4
         tags: list[str] = Field(default_factory=list)
@@ -201,7 +203,8 @@ def test_config_serialization_stores_constant_defaults_but_not_environment_varia
         password: SecretStr = SecretStr(os.environ["SHOP_DB__PASSWORD"])
 
     binding = Binding("app", Plain, "json")
-    assert json.loads(ModelEditor(binding).write(Plain())) == {"pool": 4, "tags": []}
+    assert json.loads(ModelEditor(binding).write(Plain())) == {}
+    assert json.loads(ModelEditor(binding).write(Plain(pool=4))) == {"pool": 4}
     assert json.loads(ModelEditor(binding).write(Plain(password="other")))["password"] == "other"
 
 
@@ -209,7 +212,8 @@ def test_config_serialization_stores_constant_defaults_but_not_environment_varia
 async def test_config_store_keeps_only_the_newest_rejection_reports(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reports, "REFUSALS_MAX", 3)
+    monkeypatch.setattr(reports, "REFUSALS_MAX", 4)  # one of them is the last good version
+    await kv.put("app", "{}")
     await kv.put("app", "{")
     for number in range(5):
         async with HotConfig(kv, "app", model=Older, default=Older(), instance=f"pod-{number}"):

@@ -36,7 +36,7 @@ from recipes._tools.inventory import permissions
 from recipes._tools.inventory.service_grants import grants_for
 from recipes._tools.inventory.topics import lost_by_group
 from recipes.client.auth import Permission
-from recipes.errors import ClientError
+from recipes.errors import ClientError, ConfigInvalidError
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.supervisor import LoopSupervisor
@@ -290,6 +290,26 @@ async def use_config(kv: Client, root: Client) -> None:
         await config.wait_for(lambda _: config.version == version)
         await root.put("config/app", '{"size": "large"}')
         await config.wait_refused()
+
+
+@pytest.mark.asyncio
+async def test_start_that_fails_after_a_bad_edit_names_the_missing_grant(guarded: NodeProcess) -> None:
+    async def error_after_bad_edit(granted: str, key: str) -> str:
+        async with as_user(guarded, permissions.permissions("config", granted)) as kv:
+            async with HotConfig(kv, key, model=Settings, default=Settings()) as running:
+                await root.put(key, '{"size": "large"}')
+                await running.wait_refused()
+                if granted == key:
+                    await eventually(running.store.refusals)
+            try:
+                async with running:
+                    return ""
+            except ConfigInvalidError as error:
+                return "\n".join(error.__notes__)
+
+    async with Client(guarded.endpoint, user="root", password="root") as root:
+        assert "needs `kvctl role grant-recipe ROLE config bad/a`" in await error_after_bad_edit("bad/", "bad/a")
+        assert await error_after_bad_edit("bad/b", "bad/b") == ""
 
 
 async def use_config_editor(kv: Client, root: Client) -> None:

@@ -349,7 +349,6 @@ async def test_advice_names_risky_defaults_and_fails_no_pipeline(site):
         "handler_timeout": ["broadcast 'news'", "cron job 'shop.tidy'", group, "task 'shop.mail'"],
         "lock_timeout": ["lock 'mail/{to}'"],
         "group_replay": [group],
-        "config_cache": ["configuration config/shop"],
     }
     assert "Advice:\n  broadcast 'news', cron job" in (await site.kvctl("plan", TARGET))[1]
 

@@ -1,0 +1,113 @@
+"""Decides which changes of a model's secret files to accept.
+
+A file that is missing, empty or invalid keeps its accepted value, and holds up neither the other files nor a change of
+the documents. The methods read files and run validators, so call them through ``call_user_code``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Generic
+
+from recipes.config.documents.document import Raw
+from recipes.config.model.binding import Model
+from recipes.config.model.secret_files import Contents, FileField, Reading, Stamp
+from recipes.config.reading.comparison import differs
+from recipes.config.reading.loader import Invalid, LoadedConfig, Loader
+
+POLL_SECONDS = 1.0
+"""How often the files are checked. A change counts at the second check that finds it, so a half-written file does not.
+"""
+
+
+class Rotation(Generic[Model]):
+    """Follows the secret files of one open configuration.
+
+    Attributes:
+        rejection: Why some files are not used, or "".
+    """
+
+    def __init__(self, loader: Loader[Model]) -> None:
+        self._loader = loader
+        self._files = loader.binding.files
+        self._polled: Stamp | None = None
+        self._settled = Reading(None, {})
+        self.rejection = ""
+
+    @property
+    def is_due(self) -> bool:
+        """Whether to call :meth:`apply`. Rejected files are tried again, because another document may suit them."""
+        return self._settled.contents != self._files.accepted or bool(self._settled.unreadable or self.rejection)
+
+    def start(self) -> None:
+        """Accept whatever the files have, since there is nothing earlier to keep."""
+        reading = self._files.read()
+        self._settled = reading
+        self._files.accepted = None if reading.unreadable else reading.contents
+
+    def poll(self) -> bool:
+        """Check the files, and return whether a change has settled."""
+        reading = self._files.read()
+        has_settled = reading.stamp == self._polled and reading[1:] != self._settled[1:]
+        self._polled = reading.stamp
+        if has_settled:
+            self._settled = reading
+        return has_settled
+
+    def apply(self, in_use: LoadedConfig[Model], newest: Sequence[Raw]) -> LoadedConfig[Model]:
+        """Accept the changed files that are valid, and return the versions in use as they load with those files.
+
+        Args:
+            in_use: The settings in use.
+            newest: The active version of each layer. A file that suits only those is accepted too.
+        """
+        reading = self._settled
+        accepted = self._files.accepted or {}
+        reasons = [f"the files of {kind.__name__} cannot be read or parsed" for kind in reading.unreadable]
+        changed = [
+            field
+            for field in {**accepted, **reading.contents}
+            if field.kind not in reading.unreadable and accepted.get(field, ...) != reading.contents.get(field, ...)
+        ]
+        lost = [field for field in changed if reading.contents.get(field, "") == ""]
+        pending = [field for field in changed if field not in lost]
+
+        # Files that belong together, such as a certificate and its key, are valid only together. So try all changes
+        # first, then all but one, and then each alone.
+        error = ""
+        all_but_one = [[field for field in pending if field != omitted] for omitted in pending]
+        for fields in (list(pending), *all_but_one, *([field] for field in pending)):
+            if fields and set(fields) <= set(pending):
+                contents = _updated(accepted, reading.contents, fields)
+                loaded = self._load(contents, in_use.raws)
+                if not isinstance(loaded, Invalid):
+                    in_use = loaded
+                elif isinstance(self._load(contents, newest), Invalid):
+                    error = error or loaded.error.reason
+                    continue
+                accepted = contents
+                pending = [field for field in pending if field not in fields]
+        if pending:
+            reasons.append(f"the file of {', '.join(field.name for field in pending)} is invalid: {error}")
+
+        # A file may go if the settings do not depend on it, as when a document overrides it.
+        upcoming = self._load(accepted, newest) if lost else in_use
+        needed = in_use if isinstance(upcoming, Invalid) else upcoming
+        for field in lost:
+            loaded = self._load(_updated(accepted, reading.contents, [field]), needed.raws)
+            if isinstance(loaded, Invalid) or differs(loaded.model, needed.model):
+                reasons.append(f"the file of {field.name} is missing or empty")
+
+        self._files.accepted = accepted
+        self.rejection = "; ".join(sorted(reasons))
+        return in_use
+
+    def _load(self, contents: Contents, raws: Sequence[Raw]) -> LoadedConfig[Model] | Invalid:
+        with self._files.trying(contents):
+            return self._loader.load(raws)
+
+
+def _updated(old: Contents, new: Contents, fields: Collection[FileField]) -> Contents:
+    """Return the old contents, with some fields as they are in the new ones."""
+    kept = {field: value for field, value in old.items() if field not in fields}
+    return kept | {field: new[field] for field in fields if field in new}

@@ -1,0 +1,173 @@
+"""A change of a secret file reaches the settings without a restart, and a bad file holds up nothing else."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated, Any
+
+import pytest
+from pydantic import AliasChoices, Field, SecretStr, model_validator
+from pydantic_settings import BaseSettings
+
+from recipes import Client, HotConfig
+from recipes.config.reading import rotation
+from tests.recipes.config.network import problems_of
+from tests.support.waiting import SECONDS_MAX, eventually
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+
+NOT_APPLIED = [("config_not_applied", "configuration c")]
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(rotation, "POLL_SECONDS", 0.02)
+    folder = tmp_path / "secrets"
+    folder.mkdir()
+    (folder / "api_key").write_text("first-s3cret")
+    (folder / "token").write_text("first-token")
+    return folder
+
+
+@pytest.fixture
+def model(folder: Path) -> Any:
+    class Settings(BaseSettings, secrets_dir=folder):
+        refunds: bool = True
+        api_key: Annotated[SecretStr, Field(min_length=8)] = SecretStr("changeme")
+        token: SecretStr | None = None
+
+    return Settings
+
+
+async def wait_for_secret(settings: HotConfig[Any], name: str, text: str) -> None:
+    await settings.wait_for(lambda now: getattr(now, name) == SecretStr(text), timeout=SECONDS_MAX)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_swapped_link_runs_the_callback_and_reaches_neither_the_store_nor_the_cache(
+    kv: Client, model: Any, folder: Path, tmp_path: Path, is_stored: bool
+) -> None:
+    def mount(name: str, key: str) -> None:
+        (folder / name).mkdir()
+        (folder / name / "api_key").write_text(key + "\n")
+        (folder / "..next").symlink_to(name)
+        os.replace(folder / "..next", folder / "..data")
+
+    mount("..1", "first-s3cret")
+    (folder / "api_key").unlink()
+    (folder / "api_key").symlink_to("..data/api_key")
+    if is_stored:
+        await kv.put("c", {"refunds": False})
+    keys = []
+    settings = HotConfig(kv, "c", model=model, default=model(refunds=False), cache=tmp_path / "cache")
+    settings.on_change("api_key")(lambda old, new: keys.append(new.get_secret_value()))
+    async with settings:
+        mount("..2", "second-s3cret")
+        await eventually(lambda: keys)
+        assert (keys, settings.current.refunds, problems_of(kv)) == (["second-s3cret"], False, [])
+    assert "s3cret" not in (tmp_path / "cache").read_text()
+    assert not any(b"s3cret" in item.value for item in await kv.range("", prefix=True))
+
+
+ACCIDENTS = {
+    "missing": Path.unlink,
+    "empty": lambda path: path.write_text("\n"),
+    "invalid": lambda path: path.write_text("s3cret"),
+    "unreadable": lambda path: path.write_bytes(b"s3cret\xff"),
+}
+
+
+@pytest.mark.parametrize("accident", ACCIDENTS)
+@pytest.mark.parametrize(("key", "tree"), [("c", False), ("c", True), ("c.yaml", False)])
+async def test_bad_file_keeps_its_secret_and_does_not_hold_up_a_kill_switch(
+    kv: Client, model: Any, folder: Path, caplog: pytest.LogCaptureFixture, accident: str, key: str, tree: bool
+) -> None:
+    async with HotConfig(kv, key, model=model, default=model(), tree=tree) as settings:
+        ACCIDENTS[accident](folder / "api_key")
+        await settings.wait_refused(timeout=SECONDS_MAX)
+        await settings.update(refunds=False)
+        await settings.wait_for(lambda now: not now.refunds, timeout=SECONDS_MAX)
+        assert settings.current.api_key == SecretStr("first-s3cret")
+        assert (problems_of(kv), settings.refused) == ([("config_not_applied", f"configuration {key}")], 1)
+
+        (folder / "api_key").write_text("second-s3cret")
+        await wait_for_secret(settings, "api_key", "second-s3cret")
+        assert (problems_of(kv), settings.last_error) == ([], None)
+    assert "s3cret" not in caplog.text
+    assert not any(b"s3cret" in item.value for item in await kv.range("", prefix=True))
+
+
+@pytest.mark.parametrize("accident", ["missing", "empty", "invalid"])
+async def test_bad_file_does_not_hold_up_another_file(kv: Client, model: Any, folder: Path, accident: str) -> None:
+    async with HotConfig(kv, "c", model=model, default=model()) as settings:
+        ACCIDENTS[accident](folder / "api_key")
+        (folder / "token").write_text("second-token")
+        await wait_for_secret(settings, "token", "second-token")
+        assert (settings.current.api_key, problems_of(kv)) == (SecretStr("first-s3cret"), NOT_APPLIED)
+
+
+async def test_change_of_the_document_does_not_pick_up_a_half_written_file(
+    kv: Client, model: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rotation, "POLL_SECONDS", SECONDS_MAX)
+    async with HotConfig(kv, "c", model=model, default=model()) as settings:
+        (folder / "token").write_text("sec")
+        await kv.put("c", {"refunds": False})
+        await settings.wait_for(lambda now: not now.refunds, timeout=SECONDS_MAX)
+        assert settings.current.token == SecretStr("first-token")
+
+
+async def test_files_that_are_valid_only_together_change_together(kv: Client, model: Any, folder: Path) -> None:
+    class Pair(model):
+        @model_validator(mode="after")
+        def check(self) -> Any:
+            assert self.api_key.get_secret_value()[:5] == self.token.get_secret_value()[:5], "they do not match"
+            return self
+
+    async with HotConfig(kv, "c", model=Pair, default=Pair()) as settings:
+        (folder / "api_key").write_text("second-s3cret")
+        assert "they do not match" in (await settings.wait_refused(timeout=SECONDS_MAX)).reason
+        (folder / "token").write_text("second-token")
+        await wait_for_secret(settings, "token", "second-token")
+        assert (settings.current.api_key, problems_of(kv)) == (SecretStr("second-s3cret"), [])
+
+
+async def test_stored_value_overrides_a_kept_secret_under_any_name_and_ends_the_problem(
+    kv: Client, folder: Path
+) -> None:
+    class Renamed(BaseSettings, secrets_dir=folder):
+        key: SecretStr = Field(validation_alias=AliasChoices("api_key", "key"))
+
+    await kv.put("c", {})
+    async with HotConfig(kv, "c", model=Renamed) as settings:
+        (folder / "api_key").unlink()
+        await settings.wait_refused(timeout=SECONDS_MAX)
+        await kv.put("c", {"key": "stored"})
+        await wait_for_secret(settings, "key", "stored")
+        assert problems_of(kv) == []
+
+
+async def test_nested_class_rotates_and_keeps_its_secret(kv: Client, model: Any, folder: Path) -> None:
+    class Outer(BaseSettings):
+        size: int = 1
+        payments: model = Field(default_factory=model)
+
+    await kv.put("c", {})
+    async with HotConfig(kv, "c", model=Outer) as settings:
+        (folder / "api_key").write_text("second-s3cret")
+        await settings.wait_for(lambda now: now.payments.api_key == SecretStr("second-s3cret"), timeout=SECONDS_MAX)
+        (folder / "api_key").unlink()
+        await settings.wait_refused(timeout=SECONDS_MAX)
+        await settings.update(size=2)
+        now = await settings.wait_for(lambda now: now.size == 2, timeout=SECONDS_MAX)
+        assert now.payments.api_key == SecretStr("second-s3cret")
+    assert (await kv.get("c")).json() == {"size": 2}
+
+
+async def test_rotation_leaves_the_secret_that_the_program_has_passed(kv: Client, model: Any, folder: Path) -> None:
+    async with HotConfig(kv, "c", model=model, default=model(api_key="of-the-program")) as settings:
+        (folder / "api_key").write_text("second-s3cret")
+        (folder / "token").write_text("second-token")
+        await wait_for_secret(settings, "token", "second-token")
+        assert settings.current.api_key == SecretStr("of-the-program")
