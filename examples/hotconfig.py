@@ -32,7 +32,7 @@ class Settings(BaseModel):
 async def main(kv: Client) -> None:
     """Publish a valid change, store an invalid one, and roll back."""
     key = "examples/hotconfig"
-    # In production, also pass cache=, or a process that starts during an outage uses the default.
+    # In production, also pass cache=, so that a process can start during an outage.
     async with HotConfig(kv, key, model=Settings, default=Settings()) as config:
         resized = asyncio.Event()
 

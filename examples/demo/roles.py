@@ -74,7 +74,7 @@ async def subscriber(svc: Service, name: str) -> None:
 
 async def app(svc: Service, name: str) -> None:
     """Hot-reload the settings."""
-    # In production, also pass cache=, or a process that starts during an outage uses the default.
+    # In production, also pass cache=, so that a process can start during an outage.
     settings = svc.config("config/app", Settings, default=Settings())
 
     @settings.on_change("pool_size")

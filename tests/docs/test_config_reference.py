@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import io
 import json
 import os
@@ -11,10 +12,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
 from pydantic import BaseModel, SecretStr, create_model
+from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from recipes._tools.ctl.cli import main
 from recipes.sync import Client, HotConfig
@@ -179,3 +182,42 @@ def test_three_processes_that_edit_the_same_list_lose_no_edit(kv: Client, endpoi
     stored = kv.get("config/shop")
     assert stored is not None
     assert stored.json() == {"hosts": [f"{name}{number}" for number in range(rounds) for name in "abc"]}
+
+
+def test_no_call_fails_during_the_rotation_with_an_overlap(
+    endpoint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.config.reading.rotation.POLL_SECONDS", 0.05)
+    text = sections(REFERENCE / "config.md")["config#rotate-a-secret"]
+    [(_, code)] = CODE.findall(text)
+    names = {
+        "BaseSettings": BaseSettings,
+        "SettingsConfigDict": SettingsConfigDict,
+        "SecretStr": SecretStr,
+        "hmac": hmac,
+    }
+    exec(compile(code.replace('"/run/secrets"', repr(str(tmp_path))), "sample", "exec", dont_inherit=True), names)
+    steps = re.findall(r"\| `(\[.*\])` \| `(\w+)` \|", text)
+
+    class CallerSettings(BaseSettings, secrets_dir=tmp_path):
+        api_key: SecretStr
+
+    def write(accepted: str, key: str) -> None:
+        (tmp_path / "accepted_keys").write_text(accepted)
+        (tmp_path / "api_key").write_text(key)
+
+    def calls_until_arrived(accepted: str, key: str) -> bool:
+        sent = caller.current.api_key.get_secret_value()
+        assert server.current.accepts(sent)
+        return sent == key and server.current.accepted_keys == [SecretStr(one) for one in json.loads(accepted)]
+
+    write(*steps[0])
+    with (
+        Client(endpoint) as client,
+        HotConfig(client, "server", model=names["ServerSettings"], default=names["ServerSettings"]()) as server,
+        HotConfig(client, "caller", model=CallerSettings, default=CallerSettings()) as caller,
+    ):
+        for step in steps[1:]:
+            write(*step)
+            until(lambda step=step: calls_until_arrived(*step))
+        assert not server.current.accepts("old")
