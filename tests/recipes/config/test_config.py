@@ -128,7 +128,7 @@ async def test_hot_config_open_raises_without_a_valid_config_unless_it_has_a_def
     with pytest.raises(ConfigInvalidError, match="pool_size") as caught:
         await HotConfig(kv, "config/app", model=Settings).open()
     namespace = kv.namespace.decode()
-    assert f"kvctl config rollback config/app VERSION --namespace {namespace}" in caught.value.__notes__[0]
+    assert f"kvctl config set config/app FIELD=VALUE --unchecked --namespace {namespace}" in caught.value.__notes__[0]
     async with HotConfig(kv, "config/none", model=Settings, default=Settings()) as config:
         assert config.current == Settings()
         assert config.version == 0

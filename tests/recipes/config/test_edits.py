@@ -146,6 +146,7 @@ DOCUMENTS = st.sampled_from(["pool: 8", "pool: 200", "pool: 200\nprice: 12\nextr
 def test_edit_changes_only_what_it_names_and_what_its_preview_says(new_shop: Any, steps: list[Any]) -> None:
     shop = new_shop()
     shop.deploy(Release())
+    shop.publish("{}")  # A stricter release starts only if some stored version suits it.
     try:
         for document, release, edit in steps:
             if document is not None:

@@ -94,7 +94,7 @@ async def test_start_error_names_the_environment_if_that_may_be_the_cause(
         await HotConfig(kv, "c", model=kind).open()
     advice = " ".join(getattr(caught.value, "__notes__", ()))
     assert ("environment" in advice) is names_environment
-    assert ("Store a valid one first" in advice) is (document is not None and not names_environment)
+    assert ("Correct version" in advice) is (document is not None)
 
 
 async def test_setting_the_missing_variable_ends_the_start_error(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -45,10 +45,13 @@ def generate(seed: int) -> tuple[list[Edit], Sized | None]:
     return edits, rng.choice([DEFAULT, DEFAULT, None])
 
 
-def versions_of(layer: int, edits: list[Edit], default: Sized | None) -> list[int]:
-    """Return the versions that a layer may use, newest first. 0 stands for no document."""
+def versions_of(layer: int, edits: list[Edit], default: Sized | None, *, is_start: bool = False) -> list[int]:
+    """Return the versions that a layer may use, newest first. 0 stands for no document.
+
+    A process that starts beside no running ones does not fall back to that.
+    """
     stored = [version for version, (edited, _) in enumerate(edits, 1) if edited == layer][::-1]
-    return stored if stored and default is None else [*stored, 0]
+    return stored if stored and (is_start or default is None) else [*stored, 0]
 
 
 def is_valid(versions: Sequence[int], edits: list[Edit], default: Sized | None) -> bool:
@@ -62,14 +65,14 @@ def is_valid(versions: Sequence[int], edits: list[Edit], default: Sized | None) 
     return True
 
 
-def brute_force(edits: list[Edit], default: Sized | None) -> tuple[int, ...] | None:
+def brute_force(edits: list[Edit], default: Sized | None, *, is_start: bool = False) -> tuple[int, ...] | None:
     """Return the valid versions that reject the fewest layers and, among those, keep the earliest edits."""
 
     def preference(versions: tuple[int, ...]) -> tuple[int, list[bool]]:
         is_skipped = [version > versions[layer] for version, (layer, _) in enumerate(edits, 1)]
         return len({layer for layer, _ in itertools.compress(edits, is_skipped)}), is_skipped
 
-    combinations = itertools.product(*(versions_of(layer, edits, default) for layer in LAYERS))
+    combinations = itertools.product(*(versions_of(layer, edits, default, is_start=is_start) for layer in LAYERS))
     return min((one for one in combinations if is_valid(one, edits, default)), key=preference, default=None)
 
 
@@ -120,7 +123,7 @@ async def test_starting_process_agrees_with_a_brute_force_search(kv: Client, net
                 chosen = tuple(revisions.index(layer.in_use.version) for layer in config._layers)
         except ConfigInvalidError:
             chosen = None
-        assert chosen == brute_force(edits, default), f"seed {seed}"
+        assert chosen == brute_force(edits, default, is_start=True), f"seed {seed}"
 
 
 async def test_beyond_the_limit_no_single_layer_could_use_a_newer_version(monkeypatch: pytest.MonkeyPatch) -> None:

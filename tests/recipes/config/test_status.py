@@ -201,7 +201,7 @@ async def test_start_on_the_default_is_a_problem_until_the_cluster_responds(monk
     with NodeProcess() as node:
         node.stop()
         svc = Service("shop", endpoints=node.endpoint)
-        svc.config("c", Settings, default=Settings())
+        svc.config("c", Settings, default=Settings(), wait=False)
         async with svc:
             assert kinds(svc) == ["config_fallback"]
             await asyncio.to_thread(node.start)
