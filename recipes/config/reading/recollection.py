@@ -123,7 +123,7 @@ class Recollection:
         format = self._store._format
         try:
             plain = nest(raw) if format is None else read_document(decode_text(raw.get(b"", b"")), format)
-        except (ValueError, RecursionError):
+        except ValueError:
             return {}
         return plain if isinstance(plain, dict) else {}
 
