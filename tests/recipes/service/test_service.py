@@ -380,7 +380,7 @@ async def test_service_starts_while_the_cluster_is_down_and_joins_when_it_return
         proxy.cut()
         svc, ran = Service("orders", endpoints=proxy.endpoint, namespace=namespace), asyncio.Event()
         svc.register(address="10.0.0.5:80", check=None, drain=0)
-        settings, orders = svc.config("config/shop", Order, default=Order(0)), svc.discover("orders")
+        settings, orders = svc.config("config/shop", Order, default=Order(0), wait=False), svc.discover("orders")
 
         @svc.task
         async def work():
