@@ -94,13 +94,20 @@ def test_expired_object_is_rejected_until_it_is_refreshed(session, encode, caplo
 
 
 @each_encoder
-def test_partly_expired_object_is_warned_of_once(session, encode, caplog):
+def test_expired_fields_of_a_partly_expired_object_are_loaded(session, encode, caplog):
     order = committed(session, Order(id=1, total=50))
     session.refresh(order, ["id"])
-    for _ in range(2):
-        assert b'{"id":1}' in encode(order)
-    (warning,) = caplog.messages
-    assert "Order (total), so it is stored without them: call session.refresh()" in warning
+    assert b'"total":50' in encode(order)
+    assert not caplog.messages
+
+
+@each_encoder
+def test_partly_expired_object_that_cannot_load_its_fields_is_refused(session, encode):
+    order = committed(session, Order(id=1, total=50))
+    session.refresh(order, ["id"])
+    session.expunge(order)
+    with pytest.raises(ValueError, match=r"some fields of this Order \(total\)"):
+        encode(order)
 
 
 @pytest.mark.parametrize("is_in_session", [False, True])

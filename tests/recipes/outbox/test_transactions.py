@@ -393,8 +393,10 @@ def test_payload_has_the_values_that_the_flush_assigns(shop):
     order_class = map_order(shop.metadata)
     shop.metadata.create_all(shop.engine)
 
-    @shop.svc.task
     def ship(order) -> None: ...
+
+    ship.__annotations__["order"] = order_class  # A postponed annotation cannot name a local class.
+    ship = shop.svc.task(ship)
 
     with shop.begin() as session:
         order = order_class()

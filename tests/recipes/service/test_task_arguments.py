@@ -160,22 +160,18 @@ def taking(annotation):
 @pytest.mark.parametrize(
     ("annotation", "value", "change"),
     [
-        (dict, {7: "a"}, "int arrives as str"),
-        (dict, {"a": [Decimal("1.10")]}, "Decimal arrives as str"),
-        (Any, date(2030, 1, 2), "date arrives as str"),
-        (Any, Order(7), "Order arrives as dict"),
-        (Any, Size.LARGE, "Size arrives as str"),
-        (Any, {1}, "set arrives as list"),
-        (set, {date(2030, 1, 2)}, "date arrives as str"),
-        (Note, Note(details=Decimal(1)), "Decimal arrives as str"),
+        (dict, {7: "a"}, "int would arrive as str"),
+        (dict, {"a": [Decimal("1.10")]}, "Decimal would arrive as str"),
+        (Any, date(2030, 1, 2), "date would arrive as str"),
+        (Any, Order(7), "Order would arrive as dict"),
+        (Any, {1}, "set would arrive as list"),
+        (set, {date(2030, 1, 2)}, "date would arrive as str"),
+        (Note, Note(details=Decimal(1)), "Decimal would arrive as str"),
     ],
 )
-def test_task_argument_whose_type_changes_in_json_is_logged_once(caplog, annotation, value, change):
-    arguments = taking(annotation)
-    arguments.encode((value,), {})
-    arguments.encode((value,), {})
-    (message,) = caplog.messages
-    assert f"in the argument 'value', a value of type {change}" in message
+def test_task_argument_whose_type_would_change_in_json_is_refused(annotation, value, change):
+    with pytest.raises(ValueError, match=f"'value' .* a value of type {change}"):
+        taking(annotation).encode((value,), {})
 
 
 @pytest.mark.parametrize(
@@ -187,6 +183,7 @@ def test_task_argument_whose_type_changes_in_json_is_logged_once(caplog, annotat
         (Iterable[date], [date(2030, 1, 2)]),
         (set[Size], {Size.LARGE}),
         (list[float], [1]),
+        (Any, Size.LARGE),
         (Note, Note(details={"a": 1})),
     ],
 )

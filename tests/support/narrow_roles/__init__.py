@@ -21,7 +21,7 @@ from tests.support.narrow_roles.recording import recorded
 NARROW_ROLES = bool(os.environ.get("RECIPES_NARROW_ROLES"))
 
 EXEMPT_FILES = {
-    # An enum member as a name has two spellings, and a grant covers one. The library warns about such a name.
+    # An enum member as the key of settings has two spellings, and a grant covers one.
     "test_enum_names.py",
     # These raise an interrupt at each point of a call, which would include the points in the check's own code.
     "test_block_exits.py",
