@@ -31,6 +31,9 @@ MADE_ON_ANY_THREAD = frozenset({"Client", "Limit", "Lock", "MultiLock", "RWLock"
 than creating one. A module-level client must not start a thread in the master of a prefork server.
 """
 
+KEPT_BY_TRANSACTIONS = {"Acquirable", "Lock", "MultiLock", "ReadWriteSide"}
+"""The classes whose acquisitions must know the Django transactions of the calling thread."""
+
 STARTED_ON_CALLING_THREAD = {
     "Client": {"get", "range", "put", "delete", "txn"},
     "ConfigStore": {"publish"},
@@ -373,6 +376,9 @@ class ClassWriter:
         if (turned := self.result(member, returns)) is not None:
             self.module.runtime.add(("typing", "cast"))
             result = f'cast("{turned}", self._wrap({result}))'
+        if self.name[1] in KEPT_BY_TRANSACTIONS:
+            self.module.runtime.add(("recipes.locks.transactions.kept_acquisition", "note_transactions"))
+            text += "        note_transactions(self._inner)\n"
         return (
             f"    def {key}({parameters}) -> {returns}:\n{text}"
             f"        undoable = {call}\n"

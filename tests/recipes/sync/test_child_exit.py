@@ -54,7 +54,9 @@ def report_during_exit():
         print("registered" if is_registered() else "unregistered")
 
 def target():
-    ledger.acquire()
+    ended = threading.Thread(target=ledger.acquire)  # A lock of the main thread would be left to expire.
+    ended.start()
+    ended.join()
 {body}
 
 if __name__ == "__main__":

@@ -326,15 +326,25 @@ def test_exit_waits_while_the_rights_in_use_are_far_from_expiring(command, holde
 @pytest.mark.parametrize(
     "holder",
     [
-        "Lock(kv, 'x').acquire()",
-        "Election(kv, 'x').campaign()",
-        "Queue(kv, 'x').put('1'); job = Queue(kv, 'x').consumer().open().claim()",
+        "held = Lock(kv, 'x', ttl=600).acquire()",
+        "held = Election(kv, 'x', ttl=600).campaign()",
+        "Queue(kv, 'x').put('1'); job = Queue(kv, 'x').consumer(ttl=600).open().claim()",
     ],
     ids=["lock", "leadership", "job"],
 )
-def test_exit_does_not_wait_for_a_listener_after_it_has_released_a_right_of_the_main_thread(command, holder) -> None:
-    """The listener may rely on that right, which another process can get during the wait."""
-    assert output_of(command(HOLDER + holder)) == []
+def test_exit_lets_a_right_of_the_main_thread_expire_and_waits_for_a_listener(command, client: Client, holder) -> None:
+    """Any thread may rely on that right, so it must not pass to another process during the wait."""
+    program = f"""
+        open_settings()
+        {holder}
+        settings.on_invalid(lambda error: run_into_the_wait("the listener"))
+        reject()
+        is_running.wait()
+    """
+    assert output_of(command(program)) == ["the listener returned"]
+    assert any(item.lease_id for prefix in ("x/", "queues/x/claims/") for item in client.range(prefix, prefix=True))
+    for lease in {item.lease_id for item in client.range("", prefix=True)} - {0}:
+        client.revoke_lease(lease)
 
 
 def test_exit_waits_for_a_listener_if_the_main_thread_has_released_its_lock(command) -> None:
@@ -361,7 +371,9 @@ def test_locks_are_released_before_the_wait_which_ctrl_c_ends(command, endpoint:
 
         signal.signal(signal.SIGINT, signal.default_int_handler)
         open_settings()
-        Lock(kv, "x", ttl=600).acquire()
+        ended = threading.Thread(target=Lock(kv, "x", ttl=600).acquire)
+        ended.start()
+        ended.join()
         validators[1] = report_the_wait
         kv.put("c", {"size": 1})
         is_running.wait()

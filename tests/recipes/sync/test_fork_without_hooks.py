@@ -77,6 +77,7 @@ for work in (nothing, threads, contend, follow, in_asyncio):
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     assert code == 0, (work, code)
     assert kv.txn(when=[held.guard()]), work
+held.session.close()
 """
 
 

@@ -125,7 +125,9 @@ from recipes._base import busy_handlers
 busy_handlers.RETRY_SECONDS = 3600
 handler = Handler(lambda record: print(record.getMessage(), flush=True))
 root.addHandler(handler)
-Lock(kv, "held at exit", ttl=600).acquire()
+ended = threading.Thread(target=Lock(kv, "held at exit", ttl=600).acquire)
+ended.start()
+ended.join()
 with handler.lock:
     warn_on(background_loop(), "last words")
     settings.wait_for(lambda _: True)

@@ -46,7 +46,7 @@ if "waiting" in sys.argv:
 
 @pytest.mark.parametrize("where", INTERRUPTED)
 @needs_signals
-def test_ctrl_c_on_a_blocking_script_leaves_no_key_or_lease_behind(client: Client, endpoint: str, where: str) -> None:
+def test_ctrl_c_on_a_blocking_script_leaves_only_an_unreleased_lock(client: Client, endpoint: str, where: str) -> None:
     before = set(client.leases())
     arguments = [SCRIPT.format(action=INTERRUPTED[where]), endpoint, client.namespace.decode(), where]
     with (
@@ -66,6 +66,8 @@ def test_ctrl_c_on_a_blocking_script_leaves_no_key_or_lease_behind(client: Clien
             process.kill()
         assert process.returncode == -signal.SIGINT, errors
         assert errors.rstrip().endswith("KeyboardInterrupt"), errors
+        if where == "holding":  # Any thread may rely on that lock, so it is left to expire.
+            client.revoke_lease(Lock(client, "mine").holder().lease_id)
         assert [item.key for item in client.range("", prefix=True)] == [held.key, "started"]
         assert set(client.leases()) - before == {held.session.lease_id}
 
@@ -327,11 +329,13 @@ def test_client_works_in_preforked_workers(client: Client, endpoint: str) -> Non
 
 ENDS = """
 import multiprocessing, sys
+from concurrent.futures import ThreadPoolExecutor
 from recipes.sync import Client, Lock
 
 def leave_open():
     kv = Client(sys.argv[1], namespace=sys.argv[2], timeout=30)
-    print(bool(Lock(kv, "jobs", ttl=600).acquire()), flush=True)
+    with ThreadPoolExecutor() as pool:  # A lock of the main thread would be left to expire.
+        print(bool(pool.submit(Lock(kv, "jobs", ttl=600).acquire).result()), flush=True)
 
 if __name__ == "__main__":
     kv = Client(sys.argv[1], namespace=sys.argv[2], timeout=30)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
 from types import SimpleNamespace
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -84,6 +86,10 @@ def test_values_that_do_not_fit_the_template_are_rejected(template, values, mess
         Service("shop").lock(template, **values)
 
 
+def in_utc(time: datetime) -> datetime:
+    return time.astimezone(UTC)
+
+
 @pytest.mark.parametrize(
     ("value", "equal", "advice", "follow"),
     [
@@ -92,12 +98,12 @@ def test_values_that_do_not_fit_the_template_are_rejected(template, values, mess
         (Plan.FREE, "free", ".value", lambda value: Plan(value).value),
         ((Plan.FREE,), ("free",), ".value", lambda value: (Plan(value[0]).value,)),
         (Decimal("1.00"), 1, ":.2f", "{:.2f}".format),
+        (datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/London")), datetime(2030, 1, 1, tzinfo=UTC), "UTC", in_utc),
         (1.0, 1, ":.2f", "{:.2f}".format),
-        (NOON.astimezone(timezone(timedelta(hours=1))), NOON, "UTC", lambda value: value.astimezone(UTC)),
+        (NOON.astimezone(timezone(timedelta(hours=1))), NOON, "UTC", in_utc),
     ],
 )
-def test_ambiguous_value_keeps_its_name_and_warns_once_for_each_template(make, caplog, value, equal, advice, follow):
-    lock_name._warn_of_ambiguous_value.cache_clear()
+def test_ambiguous_value_is_refused_unless_the_template_converts_it(make, value, equal, advice, follow):
     svc = make(sync.Service)
 
     @svc.locked("plans/{value}")
@@ -106,10 +112,9 @@ def test_ambiguous_value_keeps_its_name_and_warns_once_for_each_template(make, c
 
     assert name(follow(value)) == name(follow(equal))
     assert lock_name.fill_template("plans/{value!s}", {"value": value}) == f"plans/{value}"
-    assert not warnings_in(caplog)
-    with svc.lock("plans/{value}", value=value) as held:
-        assert name_of(held) == name(value) == name(value) == f"plans/{value}"
-    assert [advice in message for message in warnings_in(caplog)] == [True, True]
+    for use in name, lambda value: svc.lock("plans/{value}", value=value):
+        with pytest.raises(TypeError, match=re.escape(advice)):
+            use(value)
 
 
 def test_values_with_one_text_do_not_warn(caplog):

@@ -1,0 +1,281 @@
+"""The locks that one database transaction keeps, and the bound on how long they make others wait.
+
+Everything here runs on the background loop, except for :meth:`Transaction.note_write`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+
+from kvserver.errors import Code
+from recipes._base.lifecycle import ClosedError, start_detached
+from recipes._base.loggers import get_logger
+from recipes.client.client import Client
+from recipes.client.event_loops.forking import after_fork_in_child
+from recipes.client.key_ranges import to_bytes
+from recipes.client.lease_clock import now
+from recipes.client.types import KeyValue
+from recipes.errors import ClientError, SessionLostError
+from recipes.locks.acquisition import CONCURRENT_KEYS_MAX
+from recipes.locks.contender import Contender
+from recipes.locks.keys import READERS, WRITERS, queue_of, queue_prefix
+from recipes.locks.leased_range import leased_keys
+
+logger = get_logger(__name__)
+
+WAIT_SECONDS_MAX = 10.0
+"""How long a waiter waits for a lock whose block has ended, but whose transaction has not."""
+
+POLL_SECONDS = 1.0
+"""The mean time between two searches for waiters. It varies, so that usually only one side of a deadlock gives up."""
+
+
+class LockId(NamedTuple):
+    """Identifies a lock across clients. The ``name`` of a read-write lock is that of its writers' queue."""
+
+    store: object
+    name: bytes
+
+    @classmethod
+    def of(cls, client: Client, name: str | bytes) -> LockId:
+        """Return the id of a lock that a client uses."""
+        return cls((client._core.config.endpoints, client.namespace), to_bytes(name))
+
+    def with_parents(self) -> Iterator[LockId]:
+        """Yield the locks that wait for this one, outermost first: ``a`` and ``a/b`` both wait for ``a/b``."""
+        segments = self.name.split(b"/")
+        for count in range(1, len(segments) + 1):
+            if name := b"/".join(segments[:count]):
+                yield LockId(self.store, name)
+
+
+class Holder(Protocol):
+    """An acquisition that a transaction may keep.
+
+    Attributes:
+        contenders: Its own entries in the locks' queues.
+        marker: The entry that only shows that it waits with a kept key.
+        has_written_in: The transactions in which its block has written.
+    """
+
+    contenders: list[Contender]
+    marker: Contender | None
+    has_written_in: set[Transaction]
+
+    def excludes(self, lock: LockId) -> bool:
+        """Return whether it holds this lock, or one for which this lock waits."""
+
+    def interrupt(self) -> None:
+        """Make it begin again, if it is waiting."""
+
+    def reconsider(self) -> None:
+        """Make it begin again, if it is waiting for a key that its own transaction keeps."""
+
+
+@dataclass(eq=False)
+class KeptKeys:
+    """The keys of one acquisition, which outlast its block.
+
+    Attributes:
+        release: Deletes the keys.
+        users: The transactions and the acquisitions that need the keys.
+        blocks: Those acquisitions that are in their blocks.
+        turns: Lets one acquisition at a time use the keys for a lock.
+    """
+
+    client: Client
+    contenders: Sequence[Contender]
+    release: Callable[[], asyncio.Task[object]]
+    users: set[object] = field(default_factory=set)
+    blocks: set[object] = field(default_factory=set)
+    turns: dict[LockId, asyncio.Lock] = field(default_factory=dict)
+
+    def drop(self, user: object) -> asyncio.Task[object] | None:
+        """Remove a user. After the last one, return the task that releases the keys."""
+        if user not in self.users:
+            return None
+        self.users.remove(user)
+        self.blocks.discard(user)
+        return None if self.users else self.release()
+
+
+class KeptKey(NamedTuple):
+    """One lock that a transaction keeps."""
+
+    transaction: Transaction
+    keys: KeptKeys
+    contender: Contender
+
+
+active: set[object] = set()
+"""The acquisitions and the transactions of this process that hold a lock which is kept, or may become so."""
+
+local_waiters: set[Holder] = set()
+"""The waiting acquisitions of this process that can borrow a lock."""
+
+lent: dict[LockId, KeptKey] = {}
+"""The kept locks that other threads of this process may borrow."""
+
+after_fork_in_child(active.clear)
+after_fork_in_child(local_waiters.clear)
+after_fork_in_child(lent.clear)
+
+
+class Transaction:
+    """The locks of one open database transaction.
+
+    Attributes:
+        holders: The acquisitions that have begun in the transaction, and are waiting or in their blocks.
+        blocks: Those of them that are in their blocks.
+        pid: The process to which it belongs.
+    """
+
+    def __init__(self) -> None:
+        self.holders: set[Holder] = set()
+        self.blocks: set[Holder] = set()
+        self.pid = os.getpid()
+        self._kept: dict[KeptKeys, None] = {}
+        self._oldest_keys: dict[LockId, KeptKey] = {}
+        """For each lock, the oldest kept key for which its contenders wait."""
+        self._failure = ""
+        self._is_ending = False
+        self._watcher: asyncio.Task[None] | None = None
+
+    @property
+    def has_locks(self) -> bool:
+        """Whether the end of the transaction concerns any lock."""
+        return bool(self._kept or self.holders or self._failure)
+
+    def check(self) -> None:
+        """Raise ``SessionLostError`` if the transaction has given up its locks."""
+        if self._failure:
+            raise SessionLostError(self._failure)
+
+    def note_write(self) -> None:
+        """Record a write for each open block. Runs on the connection's thread, before the write."""
+        self.check()
+        for block in self.blocks.copy():
+            block.has_written_in.add(self)
+
+    def keep(self, keys: KeptKeys) -> None:
+        """Keep some keys until the transaction ends."""
+        if self._is_ending or self._failure or keys in self._kept:
+            return
+        self._kept[keys] = None
+        keys.users.add(self)
+        active.add(self)
+        for contender in keys.contenders:
+            for lock in LockId.of(keys.client, contender.lock_name).with_parents():
+                known = self._oldest_keys.get(lock)
+                if known is None or contender.token < known.contender.token:
+                    self._oldest_keys[lock] = KeptKey(self, keys, contender)
+        self._watcher = self._watcher or start_detached(self._watch_waiters(), name="recipes-kept locks")
+
+    def kept_key(self, lock: LockId) -> KeptKey | None:
+        """Return the key with which the transaction takes a lock again, unless one of its blocks is in the way."""
+        return None if any(block.excludes(lock) for block in self.blocks) else self._oldest_keys.get(lock)
+
+    def begin_commit(self) -> None:
+        """Raise ``SessionLostError`` unless the locks are still held. From now on, none is given up."""
+        self.check()
+        self._is_ending = True
+        for keys in self._kept:
+            for contender in keys.contenders:
+                if not contender.is_held:
+                    raise SessionLostError(
+                        f"lock {contender.lock_name!r} was lost before the transaction that wrote under it could "
+                        "commit, so that was rolled back; keep the lock's client and session open until the commit"
+                    )
+
+    async def end(self) -> None:
+        """Release the locks, because the transaction has been committed or rolled back."""
+        self._is_ending = True
+        if self._watcher is not None:
+            self._watcher.cancel()
+            self._watcher = None
+        await self._release()
+
+    async def _release(self) -> None:
+        kept = list(self._kept)
+        self._kept.clear()
+        self._oldest_keys.clear()
+        active.discard(self)
+        for lock in [lock for lock, key in lent.items() if key.transaction is self]:
+            del lent[lock]
+        await asyncio.shield(start_detached(self._drop(kept)))
+
+    async def _drop(self, kept: Sequence[KeptKeys]) -> None:
+        for start in range(0, len(kept), CONCURRENT_KEYS_MAX):
+            releases = [keys.drop(self) for keys in kept[start : start + CONCURRENT_KEYS_MAX]]
+            if running := [release for release in releases if release is not None]:
+                await asyncio.wait(running)
+
+    async def _watch_waiters(self) -> None:
+        """End the wait of each waiter that the kept locks have blocked for too long."""
+        blocked_since: dict[bytes, float] = {}
+        while True:
+            await asyncio.sleep(POLL_SECONDS * random.uniform(0.5, 1.5))
+            blocked = await self._blocked_waiters()
+            if self._is_ending:
+                return
+            blocked_since = {waiter.raw_key: blocked_since.get(waiter.raw_key, now()) for waiter, _, _ in blocked}
+            for waiter, lock, key in blocked:
+                is_overdue = now() - blocked_since[waiter.raw_key] >= WAIT_SECONDS_MAX
+                if is_overdue and not self._lend(waiter, lock, key):
+                    await self._give_up(key, waiter)
+                    return
+
+    def _lend(self, waiter: KeyValue, lock: LockId, key: KeptKey) -> bool:
+        """Let a waiter borrow a lock, and return whether that is possible."""
+        for holder in local_waiters:
+            if any(contender.key == waiter.raw_key for contender in holder.contenders):
+                lent[lock] = key
+                holder.interrupt()
+                return True
+        return False
+
+    async def _give_up(self, key: KeptKey, waiter: KeyValue) -> None:
+        self._failure = (
+            f"lock {key.contender.lock_name!r} was released, because {waiter.value.decode(errors='replace')} had "
+            f"waited {WAIT_SECONDS_MAX:g} s for the transaction that wrote under it, which therefore cannot commit; "
+            "take several locks in one order, or begin the transaction inside the lock"
+        )
+        for holder in self.holders:
+            holder.interrupt()
+        await self._release()
+
+    async def _blocked_waiters(self) -> list[tuple[KeyValue, LockId, KeptKey]]:
+        """Return each waiter that a kept key blocks outside any block, with the lock that it wants, and that key."""
+        blocked = []
+        roots = [lock for lock in self._oldest_keys if lock == next(lock.with_parents())]
+        for store, item in await self._leased_keys(roots):
+            name = queue_of(item.raw_key, item.lease_id) or b""
+            base, _, side = name.rpartition(b"/")
+            lock = LockId(store, base + b"/" + WRITERS.encode() if side == READERS.encode() else name)
+            key = self._oldest_keys.get(lock)
+            if key is not None and not key.keys.blocks and item.create_revision > key.contender.token:
+                blocked.append((item, lock, key))
+        own = {contender.key for keys in self._kept for contender in keys.contenders}
+        own |= {entry.key for holder in self.holders for entry in (*holder.contenders, holder.marker) if entry}
+        return [(item, lock, key) for item, lock, key in blocked if item.raw_key not in own]
+
+    async def _leased_keys(self, locks: Iterable[LockId]) -> list[tuple[object, KeyValue]]:
+        """Read the keys below some locks, each with its store. For a narrow role, read further down instead."""
+        found: list[tuple[object, KeyValue]] = []
+        for lock in locks:
+            if (key := self._oldest_keys.get(lock)) is None:
+                continue
+            try:
+                items = await leased_keys(key.keys.client, queue_prefix(lock.name))
+                found += [(lock.store, item) for item in items]
+            except (ClientError, ClosedError) as error:
+                logger.debug("the waiters for lock %r could not be read: %s", lock.name, error)
+                if isinstance(error, ClientError) and error.code == Code.PERMISSION_DENIED:
+                    children = [one for one in self._oldest_keys if one.name.rpartition(b"/")[0] == lock.name]
+                    found += await self._leased_keys(children)
+        return found

@@ -1,0 +1,425 @@
+"""Locks in Django's transactions. ``test_django_transactions.py`` runs this file, because Django's setup is global."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import connections, transaction
+from django.test import TestCase
+
+from recipes import sync
+from recipes.errors import AcquireTimeoutError, SessionLostError
+from recipes.locks.transactions import transaction as kept_locks
+from recipes.service.declarations import lock_in_transaction
+from tests.recipes.locks.django_site.bank import add_one, add_one_async, balance_of, open_account, svc
+from tests.support.processes import NodeProcess
+from tests.support.waiting import SECONDS_MAX, until
+
+kv = sync.Client.from_env()
+
+
+def new_account() -> str:
+    name = secrets.token_hex(4)
+    open_account(name)
+    return name
+
+
+@pytest.fixture
+def account() -> Iterator[str]:
+    yield new_account()
+    until(lambda: not kv.range("locks/", prefix=True))
+    assert (kept_locks.active, kept_locks.local_waiters, kept_locks.lent) == (set(), set(), {})
+
+
+@pytest.fixture
+def name(account: str) -> str:
+    return f"locks/accounts/{account}"
+
+
+@pytest.fixture
+def short_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kept_locks, "WAIT_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(kept_locks, "POLL_SECONDS", 0.05)
+
+
+@pytest.fixture
+def start() -> Iterator[Callable[..., Future]]:
+    """Run a function on another thread, and so on other connections."""
+
+    def run(function: Callable[..., object], *args: object) -> object:
+        try:
+            return function(*args)
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(8) as pool:
+        yield lambda *call: pool.submit(run, *call)
+
+
+def keys_of(name: str) -> int:
+    return len(kv.range(f"{name}/", prefix=True))
+
+
+def deposit(account: str) -> None:
+    with transaction.atomic(), svc.lock(f"locks/accounts/{account}"):
+        add_one(account)
+
+
+@contextmanager
+def acquired(lock: sync.Lock) -> Iterator[None]:
+    lock.acquire()
+    yield
+    assert lock.release()
+
+
+@contextmanager
+def in_another_process(*lines: str) -> Iterator[subprocess.Popen[bytes]]:
+    program = "\n".join(["from tests.recipes.locks.django_site.contract import *", *lines])
+    with subprocess.Popen([sys.executable, "-c", program]) as process:
+        try:
+            yield process
+            process.wait(SECONDS_MAX)
+        finally:
+            process.kill()
+
+
+FORMS = {
+    "svc.lock": svc.lock,
+    "Lock": lambda name: sync.Lock(kv, name),
+    "acquire": lambda name: acquired(sync.Lock(kv, name)),
+    "MultiLock": lambda name: sync.MultiLock(kv, [name, f"{name}-too"]),
+    "write lock": lambda name: sync.RWLock(kv, name).write_lock(),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_lock_lasts_until_the_transaction_ends_and_can_be_taken_again(account, name, form, is_committed):
+    with transaction.atomic():
+        for _ in range(2):
+            with FORMS[form](name):
+                add_one(account)
+            assert keys_of(name) == 1
+        transaction.set_rollback(not is_committed)
+    assert keys_of(name) == 0
+    assert balance_of(account) == 2 * is_committed
+
+
+def test_kept_lock_can_be_taken_through_any_class(account, name):
+    with transaction.atomic():
+        with svc.lock(name) as first:
+            add_one(account)
+        with sync.Lock(kv, name, timeout=0) as again:
+            assert again.fencing_token == first.fencing_token
+            assert kv.txn(when=[again.guard()])
+        with sync.MultiLock(kv, [f"{name}-too", name], timeout=SECONDS_MAX) as both:
+            assert both[name].fencing_token == first.fencing_token < both[f"{name}-too"].fencing_token
+
+
+def test_reader_follows_its_own_writer(account, name):
+    lock = sync.RWLock(kv, name, timeout=SECONDS_MAX)
+    with transaction.atomic():
+        with lock.write_lock():
+            add_one(account)
+        with lock.read_lock(), sync.RWLock(kv, name, timeout=SECONDS_MAX).read_lock():
+            assert balance_of(account) == 1
+
+
+def test_lock_that_protects_no_write_is_released_with_its_block(account, name):
+    with transaction.atomic():
+        add_one(account)
+        with svc.lock(name), transaction.atomic():
+            balance_of(account)
+        with svc.lock(name, limit=2):
+            add_one(account)
+        with svc.lock(name):
+            add_one(new_account_elsewhere(), "other")
+        assert keys_of(name) == 0
+
+
+def new_account_elsewhere() -> str:
+    with connections["other"].cursor() as cursor:
+        cursor.execute("INSERT INTO accounts VALUES (%s, 0)", [name := secrets.token_hex(4)])
+    return name
+
+
+def test_lock_lasts_until_each_transaction_in_which_it_wrote_has_ended(account, name):
+    second = new_account()
+    with transaction.atomic("other"):
+        with transaction.atomic(), svc.lock(name):
+            add_one(account)
+            add_one(second, "other")
+        assert keys_of(name) == 1
+    assert keys_of(name) == 0
+
+
+def test_commit_hook_finds_the_lock_free(account, name):
+    seen = []
+    with transaction.atomic(), svc.lock(name):
+        add_one(account)
+        transaction.on_commit(lambda: seen.append(keys_of(name)))
+    assert seen == [0]
+
+
+def test_closing_the_connection_releases_the_lock(account, name):
+    with transaction.atomic():
+        with svc.lock(name):
+            add_one(account)
+        connections["default"].close()
+        assert keys_of(name) == 0
+
+
+def test_transaction_of_a_test_case_keeps_no_lock(account, name):
+    atomics = TestCase._enter_atomics()
+    try:
+        deposit(account)
+        assert keys_of(name) == 0
+    finally:
+        TestCase._rollback_atomics(atomics)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_child_leaves_the_kept_lock_alone(account, name):
+    with transaction.atomic():
+        with svc.lock(name):
+            add_one(account)
+        if not (child := os.fork()):
+            connections["default"].connection = None
+            connections["default"].close()
+            os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+        assert keys_of(name) == 1
+
+
+def test_lost_lock_prevents_the_commit(account, name):
+    def write_and_lose():
+        with svc.lock(name):
+            add_one(account)
+        kv.delete(f"{name}/", prefix=True)
+        (kept,) = next(one for one in kept_locks.active)._kept
+        until(lambda: not kept.contenders[0].is_held)
+
+    with pytest.raises(SessionLostError, match="was lost before"):
+        transaction.atomic(write_and_lose)()
+    assert balance_of(account) == 0
+
+
+def test_outer_lock_follows_a_nested_one_and_excludes_others(account, name, start):
+    with transaction.atomic():
+        with svc.lock(f"{name}/lines/2"):
+            add_one(account)
+        waiter = start(deposit, account)
+        until(lambda: keys_of(name) == 2)
+        with svc.lock(name, timeout=0), svc.lock(f"{name}/lines/2", timeout=0):
+            add_one(account)
+        assert not waiter.done()
+    waiter.result(SECONDS_MAX)
+    assert balance_of(account) == 3
+
+
+def test_transactions_that_take_a_line_and_then_its_order_do_not_deadlock(account, name, start):
+    have_lines = threading.Barrier(3)
+
+    def change(line: str) -> None:
+        with transaction.atomic():
+            with svc.lock(f"{name}/lines/{line}"):
+                add_one(line)
+            have_lines.wait(SECONDS_MAX)
+            with svc.lock(name):
+                add_one(account)
+
+    for changing in [start(change, new_account()) for _ in range(3)]:
+        changing.result(SECONDS_MAX)
+    assert balance_of(account) == 3
+
+
+@pytest.mark.parametrize("timeout", [0, 0.2])
+def test_outer_lock_after_a_nested_one_waits_for_an_earlier_holder(account, name, timeout):
+    with sync.Lock(kv, name), transaction.atomic():
+        with svc.lock(f"{name}/lines/2"):
+            add_one(account)
+        with pytest.raises(AcquireTimeoutError), svc.lock(name, timeout=timeout):
+            pytest.fail("the lock has two holders")
+
+
+def test_long_transaction_commits_if_nobody_waits(account, name, short_bound, monkeypatch):
+    searches = []
+    search = kept_locks.Transaction._blocked_waiters
+    monkeypatch.setattr(kept_locks.Transaction, "_blocked_waiters", lambda self: searches.append(1) or search(self))
+    with transaction.atomic():
+        with svc.lock(name), svc.lock(f"{name}/lines/2"):
+            add_one(account)
+        until(lambda: len(searches) > 12)
+    assert balance_of(account) == 1
+
+
+@pytest.mark.parametrize("kept", ["", "/lines/2"])
+def test_view_that_waits_for_its_own_readers_commits(account, name, short_bound, start, kept):
+    inside = threading.Lock()
+
+    def read() -> int:
+        with svc.lock(name):
+            assert inside.acquire(blocking=False), "the lock has two holders"
+            balance = balance_of(account)
+            inside.release()
+        return balance
+
+    with transaction.atomic():
+        with svc.lock(name + kept):
+            add_one(account)
+        assert [reading.result(SECONDS_MAX) for reading in [start(read) for _ in range(6)]] == [0] * 6
+        with svc.lock(name):
+            add_one(account)
+    assert balance_of(account) == 2
+
+
+def test_view_that_waits_for_its_own_writer_ends_and_loses_no_update(account, name, short_bound, start):
+    with transaction.atomic():
+        deposit(account)
+        with pytest.raises(SessionLostError, match="does not allow a write"):
+            start(deposit, account).result(SECONDS_MAX)
+    start(deposit, account).result(SECONDS_MAX)
+    assert balance_of(account) == 2
+
+
+@pytest.mark.parametrize("kept", ["", "/lines/2"])
+def test_transaction_that_waits_for_another_process_cannot_commit(account, name, short_bound, kept):
+    def wait_for_other_process() -> None:
+        with svc.lock(name + kept):
+            add_one(account)
+        with in_another_process(f"with svc.lock({name!r}): pass") as other:
+            pass
+        assert other.returncode == 0
+
+    with pytest.raises(SessionLostError, match="cannot commit"):
+        transaction.atomic(wait_for_other_process)()
+    assert balance_of(account) == 0
+    deposit(account)
+    assert balance_of(account) == 1
+
+
+def test_waiters_are_found_with_a_role_that_may_read_only_its_locks(account, name, short_bound, start):
+    with NodeProcess(args=["--bcrypt-cost=4"]) as node:
+        with sync.Client(node.endpoint, timeout=SECONDS_MAX) as root:
+            for user in ("root", "bank"):
+                root.auth.add_role(user)
+                root.auth.add_user(user, "secret")
+                root.auth.grant_role(user, user)
+            root.auth.grant_permission("bank", "readwrite", "locks/accounts/", prefix=True)
+            root.auth.enable()
+
+        def read() -> int:
+            with sync.Lock(narrow, name):
+                return balance_of(account)
+
+        with sync.Client(node.endpoint, user="bank", password="secret") as narrow, transaction.atomic():
+            with sync.Lock(narrow, name):
+                add_one(account)
+            assert start(read).result(SECONDS_MAX) == 0
+
+
+def test_kept_lock_of_a_closed_client_is_left_to_expire(account, name):
+    with transaction.atomic():
+        with sync.Client.from_env() as own, sync.Lock(own, name, ttl=600) as held:
+            add_one(account)
+        assert keys_of(name) == 1
+    assert balance_of(account) == 1
+    kv.delete(held.key)
+
+
+def transfer(first: str, second: str) -> bool:
+    """Deposit into two accounts once another transaction has begun with the second. Return whether that committed."""
+    kept_locks.WAIT_SECONDS_MAX, kept_locks.POLL_SECONDS = 0.2, 0.05
+    try:
+        with transaction.atomic():
+            with svc.lock(f"locks/accounts/{first}"):
+                add_one(first)
+                kv.put(f"begun/{first}", "")
+                until(lambda: kv.get(f"begun/{second}"))
+            deposit(second)
+    except SessionLostError:
+        return False
+    return True
+
+
+def test_opposite_orders_end_on_two_threads(account, short_bound, start):
+    second = new_account()
+    transfers = [start(transfer, account, second), start(transfer, second, account)]
+    commits = sum(one.result(SECONDS_MAX) for one in transfers)
+    assert balance_of(account) == balance_of(second) == commits < 2
+
+
+def test_opposite_orders_end_in_two_processes(account, short_bound):
+    second = new_account()
+    with in_another_process(f"sys.exit(10 + transfer({second!r}, {account!r}))") as other:
+        commits = transfer(account, second)
+    assert balance_of(account) == balance_of(second) == commits + other.returncode - 10 < 2
+
+
+def test_async_block_keeps_its_lock_although_its_loop_ends(account, name):
+    async def three_at_once() -> None:
+        await asyncio.gather(*(add_one_async(account) for _ in range(3)))
+
+    with transaction.atomic():
+        async_to_sync(three_at_once)()
+        assert keys_of(name) == 1
+        deposit(account)
+        async_to_sync(add_one_async)(account)
+    assert (keys_of(name), balance_of(account)) == (0, 5)
+
+
+def test_async_block_outside_a_transaction_releases_its_lock(account, name):
+    async_to_sync(add_one_async)(account)
+    assert (keys_of(name), balance_of(account)) == (0, 1)
+
+
+def test_async_block_in_a_transaction_is_cancelled_by_the_loss_of_its_lock(account, name):
+    async def hold() -> None:
+        async with svc.lock(name) as held:
+            await svc.client.delete(held.key)
+            await asyncio.Event().wait()
+
+    with transaction.atomic(), pytest.raises(SessionLostError, match="deleted its key"):
+        async_to_sync(hold)()
+
+
+def test_async_waiter_in_a_transaction_can_time_out_or_be_cancelled(account, name):
+    async def give_up() -> None:
+        with pytest.raises(AcquireTimeoutError):
+            async with svc.lock(name, timeout=0.1):
+                pytest.fail("the lock has two holders")
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.1), svc.lock(name):
+                pytest.fail("the lock has two holders")
+
+    with sync.Lock(kv, name), transaction.atomic():
+        async_to_sync(give_up)()
+        until(lambda: keys_of(name) == 1)
+
+
+def test_async_block_that_cannot_ask_its_busy_thread_may_write_only_outside_a_transaction(account, name, monkeypatch):
+    monkeypatch.setattr(lock_in_transaction, "ANSWER_SECONDS_MAX", 0.05)
+
+    async def deposit_while_busy() -> None:
+        is_busy, is_locked = threading.Event(), threading.Event()
+        busy = asyncio.ensure_future(sync_to_async(lambda: (is_busy.set(), is_locked.wait(SECONDS_MAX)))())
+        await asyncio.to_thread(is_busy.wait, SECONDS_MAX)
+        async with svc.lock(name):
+            is_locked.set()
+            await busy
+            await sync_to_async(add_one)(account)
+
+    with transaction.atomic(), pytest.raises(SessionLostError, match="cannot last until the commit"):
+        async_to_sync(deposit_while_busy)()
+    async_to_sync(deposit_while_busy)()
+    assert balance_of(account) == 1
