@@ -13,6 +13,7 @@ from recipes import Client
 from recipes.client.lease_reuse import Spare, SpareLeases
 from recipes.client.transport.keepalive import LeaseKeeper
 from recipes.client.types import LeaseLike, lease_id_of
+from recipes.jobs.work.work import KEEP_RESULTS
 from tests.support import as_user
 
 _spare: set[int] = set()
@@ -22,6 +23,11 @@ _keep, _take = SpareLeases.keep, SpareLeases.take
 def in_use(leases: Iterable[int]) -> set[int]:
     """Return those of the leases that are not spare, nor being revoked as spare ones."""
     return set(leases) - _spare
+
+
+def expires_results(ttl: int) -> bool:
+    """Return whether a lease's remaining time is that of a pool's results, which outlast their test by default."""
+    return KEEP_RESULTS - 3600 < ttl < 2 * KEEP_RESULTS
 
 
 async def revoke_unannounced(client: Client, lease: LeaseLike) -> None:

@@ -59,6 +59,11 @@ def test_cron_expression_yields_the_expected_times(expression: str, expected: li
     assert [found[:8] for found in times(expression, datetime(2026, 1, 1, tzinfo=BERLIN), 4)] == expected
 
 
+@pytest.mark.parametrize(("schedule", "minutes"), [(10, 1), ("*/10 * * * *", 5), ("@hourly", 30), ("@monthly", 60)])
+def test_cron_run_may_be_late_by_half_its_period_within_limits(schedule: str | int, minutes: int) -> None:
+    assert Cron(Client("127.0.0.1:1"), "report", schedule)._late == timedelta(minutes=minutes)
+
+
 def test_cron_daily_time_fires_once_across_a_dst_transition() -> None:
     spring, autumn = datetime(2026, 3, 28, 12, tzinfo=BERLIN), datetime(2026, 10, 24, 12, tzinfo=BERLIN)
     assert times("30 2 * * *", spring, 2) == ["29 03:30+0200", "30 02:30+0200"]
@@ -526,6 +531,18 @@ async def machines(kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.asyncio
+async def test_rare_cron_job_catches_up_after_a_deploy_but_not_when_it_is_new(machines: Machines, kv: Client) -> None:
+    machines.clock.now += timedelta(minutes=30)
+    machines.start()
+    await eventually(lambda: all(cron._knows_schedule_start for cron in machines._running))
+    await machines.nothing_begins()
+    await machines.stop()
+    machines.clock.now += timedelta(days=1)
+    machines.start()
+    (await machines.begins(2)).set_result(None)
+
+
+@pytest.mark.asyncio
 async def test_cron_skips_an_overlapping_run_and_continues_after_a_failed_one(machines: Machines) -> None:
     machines.start()
     first = await machines.begins(1)
@@ -552,9 +569,10 @@ async def test_cron_overlap_wait_delays_a_run_and_skips_it_once_too_late(
     await asyncio.wait_for(waits.wait(), SECONDS)
     assert machines.begun.empty()
     if too_long:
-        machines.clock.now += timedelta(minutes=1)
+        machines.clock.now += timedelta(hours=1)
         await machines.show("running", "skipped")
     else:
+        machines.clock.now += timedelta(minutes=59)
         first.set_result(None)
         await machines.begins(2)
 

@@ -11,6 +11,7 @@ from recipes.client.shared_lease import KEEP_SECONDS_MAX
 from recipes.integrations._outbox import inbox
 from recipes.integrations._outbox.inbox import EXPIRY_INTERVAL_SECONDS, EXPIRY_PAUSE_SECONDS
 from recipes.integrations.sqlalchemy import Inbox
+from recipes.sync import Queue, Topic
 from tests.recipes.outbox.manual_clock import ManualClock
 from tests.recipes.outbox.test_outbox import delivered
 
@@ -54,6 +55,43 @@ def test_only_a_process_that_has_claimed_deletes_expired_claims_in_batches(open_
     assert clock.next_timer().seconds == INTERVAL
     progress = [(clock.tick().seconds, len(expiry_times(shop))) for _ in range(4)]
     assert progress == [(EXPIRY_PAUSE_SECONDS, 4), (EXPIRY_PAUSE_SECONDS, 2), (INTERVAL, 1), (INTERVAL, 1)]
+
+
+@pytest.mark.parametrize("kind", ["job", "renamed job", "message"])
+def test_claim_stays_for_as_long_as_its_dead_letter(open_shop, url, clock, monkeypatch, kind):
+    producer = open_shop(url, workers=False)
+    queue = Queue(producer.svc.client, "refunds")
+    topic = Topic(producer.svc.client, "orders")
+    queue.put("x", id="a")
+    topic.publish("x")
+
+    def handle(shop) -> bool:
+        """Commit the item's claim and then fail. Return whether the claim was new."""
+        with topic.consume("billing", shards=1) if kind == "message" else queue.consumer() as items:
+            item = next(iter(items))
+            with shop.begin() as session:
+                is_new = shop.inbox.claim(session, item)
+            item.reject("the email was not sent")
+        return is_new
+
+    assert handle(producer)
+    clock.next_timer()  # The time for its own deletion never comes.
+    if kind == "renamed job":
+        queue.cancel(queue.put("y", id="a"))
+
+    # This process declares the handlers, but has claimed only for another one.
+    worker = open_shop(url, workers=False)
+    worker.svc.task(name="refunds")(lambda: None)
+    worker.svc.subscribe("orders", group="billing")(lambda text: None)
+    worker.svc.start()
+    claim(worker)
+    clock.next_timer()
+    a_year_later = inbox.now_ms() + 365 * 86_400_000
+    monkeypatch.setattr(inbox, "now_ms", lambda: a_year_later)
+    clock.tick()
+    assert len(expiry_times(worker)) == 1
+    assert queue.retry() + topic.consume("billing").retry() == 1
+    assert not handle(worker)
 
 
 def test_failed_deletion_is_a_problem_until_one_succeeds_or_the_service_stops(open_shop, sqlite_url, clock):
@@ -106,7 +144,10 @@ def test_missing_privilege_is_a_problem_until_it_is_granted(open_shop, postgresq
     claim(shop)
     clock.next_timer()
     clock.tick()
-    assert shop.problem("inbox_not_expiring").remedy == "let the database user read the table and delete from it"
+    assert (
+        shop.problem("inbox_not_expiring").remedy
+        == "let the database user read and update the table, and delete from it"
+    )
     admin.execute("GRANT SELECT, DELETE ON recipes_inbox TO clerk; INSERT INTO recipes_inbox VALUES ('expired', 1)")
     clock.tick()
     assert "inbox_not_expiring" not in shop.problems()

@@ -2,11 +2,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 
+from recipes.errors import LeaseNotFoundError
 from recipes.sync import Client
-from tests.recipes.leases import in_use
+from tests.recipes.leases import expires_results, in_use
 
 
 @pytest.fixture
@@ -18,4 +20,6 @@ def client(endpoint: str, namespace: str) -> Iterator[Client]:
         deadline = time.monotonic() + 30
         while left := in_use(kv.leases()) - before:
             assert time.monotonic() < deadline, left
+            with suppress(LeaseNotFoundError):
+                before |= {lease for lease in left if expires_results(kv.lease_ttl(lease))}
             time.sleep(0.02)
