@@ -40,6 +40,13 @@ _numbers = itertools.count(1)
 _NAMESPACE = pytest.StashKey[str]()
 
 
+@pytest.fixture(autouse=True)
+def _kv_without_namespace(request: pytest.FixtureRequest) -> None:
+    """Hide the shell's namespace from a test with a shared node, where it would make a service refuse to connect."""
+    if os.environ.get("KVCTL_NAMESPACE") and {"kv_node", "kv_cluster"} & set(request.fixturenames):
+        request.getfixturevalue("monkeypatch").setenv("KVCTL_NAMESPACE", "")
+
+
 @pytest.fixture(scope="session")
 def kv_node() -> Iterator[EmbeddedNode]:
     """An in-process node shared by the whole test session."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from contextlib import nullcontext
 from pathlib import Path
@@ -10,7 +11,8 @@ import pytest
 
 import recipes.sync
 from recipes import Client
-from recipes.client.transport.environment import _warn_once, config_of
+from recipes.client.transport.environment import config_of
+from recipes.client.transport.settings import ChannelConfig
 from tests.recipes.client.secure import Certificates, SecureEtcd
 
 
@@ -106,19 +108,33 @@ def test_client_from_env_names_an_invalid_variable_in_its_error(variables: dict[
         Client.from_env(variables)
 
 
-@pytest.mark.parametrize("client", [Client, recipes.sync.Client])
-def test_client_without_arguments_warns_once_if_the_environment_names_other_endpoints(client, monkeypatch, caplog):
-    _warn_once.cache_clear()
-    monkeypatch.setenv("KVCTL_ENDPOINTS", "http://localhost:2379")
-    client()
-    monkeypatch.setenv("KVCTL_ENDPOINTS", "127.0.0.1:1")
-    client("127.0.0.1:2379")
-    client.from_env().namespaced("shop/")
-    assert caplog.messages == []
-    client()
-    client()
-    (message,) = caplog.messages
-    assert "ignores KVCTL_ENDPOINTS: use Client.from_env()" in message
+@pytest.mark.parametrize(
+    ("variable", "create"),
+    [
+        ("KVCTL_ENDPOINTS", lambda client: client()),
+        ("ETCDCTL_ENDPOINTS", lambda client: client(namespace="shop/")),
+        ("KVCTL_NAMESPACE", lambda client: client()),
+        ("KVCTL_NAMESPACE", lambda client: client.from_env()),
+    ],
+)
+def test_client_that_would_ignore_a_variable_is_created_but_refuses_to_connect(node, monkeypatch, variable, create):
+    monkeypatch.setenv(variable, "staging/" if variable == "KVCTL_NAMESPACE" else node.endpoint)
+    # If the refusal broke, the call must still not reach a server on the default port.
+    parse = ChannelConfig.parse
+    monkeypatch.setattr(ChannelConfig, "parse", lambda _, **options: parse(node.endpoint, **options))
+    with pytest.raises(ValueError, match=f"{variable} is"):
+        asyncio.run(create(Client).get("k"))
+    with pytest.raises(ValueError, match=f"{variable} is"):
+        create(recipes.sync.Client).get("k")
+
+
+def test_client_that_names_its_store_or_its_namespace_connects(node, monkeypatch):
+    monkeypatch.setenv("KVCTL_ENDPOINTS", node.endpoint)
+    monkeypatch.setenv("KVCTL_NAMESPACE", "staging/")
+    blocking = recipes.sync.Client
+    for client in blocking(node.endpoint), blocking.from_env(namespace=""), blocking.from_env(namespace="staging/"):
+        with client:
+            assert client.get("missing") is None
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("1m30s", 90), ("500ms", 0.5), ("0s", None), ("5s!", None)])

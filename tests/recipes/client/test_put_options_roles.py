@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 import pytest_asyncio
 
-from recipes import Client, ClientError, sync
+from recipes import Client, ClientError, OutcomeUnknownError, sync
 from recipes.client import put_options
 from tests.recipes.unreliable import lose_response
 from tests.support.etcd import GenuineEtcd
@@ -47,18 +47,19 @@ async def app(address: str, user: str) -> AsyncIterator[Client]:
 
 @pytest.mark.parametrize("ttl", [None, HOUR])
 @pytest.mark.parametrize("user", ["none", "read"])
-async def test_role_that_may_not_fence_resends_and_is_warned_once(
-    app: Client, ttl: int | None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+async def test_role_that_may_not_fence_does_not_resend_and_is_told_the_grant(
+    app: Client, ttl: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for key in (b"app/first", b"app/second"):
         lost = lose_response(monkeypatch, key, lambda _: asyncio.sleep(0))
-        assert await app.put(key, "1", ttl=ttl, if_absent=True)
+        with pytest.raises(OutcomeUnknownError, match=GRANT):
+            await app.put(key, "1", ttl=ttl, if_absent=True)
         assert lost
-    assert caplog.text.count(GRANT) == 1
+        assert await app.get(key) is None
 
 
 @pytest.mark.parametrize("user", ["none", "read"])
-async def test_role_that_may_not_fence_is_not_warned_if_its_first_attempt_has_arrived(
+async def test_role_that_may_not_fence_succeeds_if_its_first_attempt_has_arrived(
     app: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert await app.put("app/first", "1", ttl=HOUR, if_absent=True)

@@ -6,6 +6,9 @@ import asyncio
 import gc
 import inspect
 import logging
+import os
+import subprocess
+import sys
 from unittest import mock
 
 import pytest
@@ -19,13 +22,26 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
+HARNESS_TESTS = """
+from recipes.sync import Client, Lock, Service
+
+svc = Service("shop")
+locks = [Lock(client, "x") for client in (Client(), Client.from_env(), svc.client)]
+
+def test_service(kv_service):
+    kv_service(svc)
+    svc.publish("events", "1")
+
+def test_node(kv_node):
+    Service("shop", endpoints=kv_node.endpoint).publish("events", "1")
+"""
+
 
 @pytest.fixture
 def create(node, namespace, monkeypatch, caplog):
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
     monkeypatch.setenv("KVCTL_ENDPOINTS", node.endpoint)
     caplog.set_level(logging.INFO, "recipes.service")
-    variables._warn_of_namespace.cache_clear()
     return lambda api, **options: api.Service("shop", **{"namespace": namespace, "ttl": 60, **options})
 
 
@@ -90,7 +106,6 @@ async def test_service_is_healthy_when_its_start_returns(api, create, caplog):
 @pytest.mark.parametrize(
     ("variable", "value", "remedy"),
     [
-        ("KVCTL_NAMESPACE", "staging/", "namespace=os.environ.get('KVCTL_NAMESPACE', '')"),
         ("KVCTL_ENDPOINT", "secret:1", "did you mean KVCTL_ENDPOINTS?"),
         ("KVCTL_AUTH_JWT_TOKEN", "secret", "kvctl serve"),
         ("KVCTL_ENDPOINTS", "secret:1", "Service(endpoints=) takes precedence"),
@@ -113,10 +128,22 @@ def test_variables_that_apply_or_that_kvctl_sets_cause_no_warning(create, node, 
         assert warnings_in(caplog) == []
 
 
-def test_publisher_that_never_starts_warns_of_the_namespace(create, monkeypatch, caplog):
+def test_service_without_a_namespace_refuses_to_start_or_publish_if_the_environment_has_one(create, monkeypatch):
     monkeypatch.setenv("KVCTL_NAMESPACE", "staging/")
-    create(recipes.sync).publish("events", "1")
-    assert ["KVCTL_NAMESPACE=staging/" in warning for warning in warnings_in(caplog)] == [True]
+    svc = create(recipes.sync, namespace=None)
+    for use in svc.start, lambda: svc.publish("events", "1"):
+        with pytest.raises(ValueError, match="KVCTL_NAMESPACE is 'staging/'"):
+            use()
+    assert create(recipes.sync, namespace="").client.get("missing") is None
+
+
+@pytest.mark.processes
+def test_tests_with_the_harness_pass_although_the_shell_has_a_namespace(tmp_path):
+    (tmp_path / "test_shop.py").write_text(HARNESS_TESTS)
+    command = [sys.executable, "-m", "pytest", "-q", "-precipes.testing.plugin", "-pno:cacheprovider"]
+    environment = {**os.environ, "KVCTL_NAMESPACE": "staging/", "KVCTL_ENDPOINTS": "127.0.0.1:1"}
+    ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert "2 passed" in ended.stdout, ended.stdout
 
 
 def test_known_variables_are_those_of_the_client_and_of_kvctl():
