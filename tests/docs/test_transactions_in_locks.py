@@ -1,4 +1,4 @@
-"""The samples that open a database transaction inside a lock commit it before the lock is released."""
+"""The samples that write to a database under a lock commit before the lock is released."""
 
 from __future__ import annotations
 
@@ -83,12 +83,10 @@ def endpoint() -> Iterator[str]:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(not find_spec("django"), reason="no Django")
-@pytest.mark.parametrize(("omitted", "at_commit"), [("", "locked"), ("@transaction.non_atomic_requests", "unlocked")])
-def test_django_view_commits_inside_its_lock_only_if_it_is_exempt(endpoint: str, omitted: str, at_commit: str) -> None:
-    view = sample(ROOT / "docs/how-to/use-with-django.md", "commit-inside-a-lock")
-    site = DJANGO_SITE.format(sample=view.replace(omitted, ""))
+def test_django_view_commits_while_it_holds_its_lock(endpoint: str) -> None:
+    site = DJANGO_SITE.format(sample=sample(ROOT / "docs/how-to/use-with-django.md", "locks-in-transactions"))
     output = subprocess.check_output([sys.executable, "-c", site, endpoint], text=True, timeout=SECONDS_MAX)
-    assert output.split() == [at_commit, "200", "110"]
+    assert output.split() == ["locked", "200", "110"]
 
 
 def test_sqlalchemy_transaction_begins_and_commits_inside_its_lock(endpoint: str, tmp_path: Path) -> None:
