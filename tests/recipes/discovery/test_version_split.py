@@ -92,7 +92,20 @@ def test_key_stays_on_its_instance_of_the_new_version_while_the_share_rises() ->
 
 @pytest.mark.parametrize(
     ("old", "new"),
-    [("1.0", "2.0"), ("9.1", "10.0"), ("v1.9", "v1.10"), ("1.0-fe12ab9", "1.1-03c4d5e"), ("stable", "canary")],
+    [
+        ("1.0", "2.0"),
+        ("9.1", "10.0"),
+        ("v1.9", "v1.10"),
+        ("1.2", "1.2.1"),
+        ("1.0-fe12ab9", "1.1-03c4d5e"),
+        ("build20261230", "build20270105"),
+        ("1.9", "2.0rc1"),
+        ("2.0rc1", "2.0rc2"),
+        ("2.0-rc.2", "2.0"),
+        ("stable", "canary"),
+        ("v1", "canary"),
+        ("stable-41", "canary-7"),
+    ],
 )
 def test_canary_keeps_its_keys_when_the_old_version_is_named(old: str, new: str) -> None:
     instances = candidates((Instance("carts", one, "h:1", version=one) for one in sorted((old, new))), None)
@@ -101,8 +114,10 @@ def test_canary_keeps_its_keys_when_the_old_version_is_named(old: str, new: str)
         assert keys_on(new, VersionSplit({old: 100 - share, new: share}), instances) == named_alone
 
 
-def test_keys_of_two_named_commit_hashes_stay_where_release_0_15_0_put_them() -> None:
-    first, second = "1a2b3c4", "9f8e7d6"
+@pytest.mark.parametrize("second", ["9f8e7d6", "9F8E7D6", "5550123"])
+@pytest.mark.parametrize("prefix", ["", "g", "main_", "1.0+"])
+def test_keys_of_two_named_commit_hashes_stay_where_release_0_15_0_put_them(prefix: str, second: str) -> None:
+    first, second = f"{prefix}1a2b3c4", prefix + second
     instances = candidates((Instance("carts", one, "h:1", version=one) for one in (first, second)), None)
     for share in (10, 90):
         named_alone = keys_on(first, VersionSplit({first: share}), instances)
