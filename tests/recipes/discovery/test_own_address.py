@@ -42,7 +42,7 @@ async def test_registry_never_stores_a_wildcard_address(api: Any, endpoint: str,
             assert seen == ["127.0.0.1:80", "https://127.0.0.1:443/api"]
 
 
-@pytest.mark.parametrize("address", ["[::]:80", "http://[::0]:80/", ":::80", "tcp://*:80", "0:80"])
+@pytest.mark.parametrize("address", ["[::]:80", "http://[::0]:80/", ":::80", "tcp://*:80", "0:80", ":80", "http://:80"])
 async def test_other_wildcard_addresses_are_rejected(api: Any, endpoint: str, namespace: str, address: str) -> None:
     async with entered(api.Client(endpoint, namespace=namespace)) as kv:
         with pytest.raises(ValueError, match="wildcard address"):
