@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from sqlalchemy import Column, Connection, Integer, MetaData, String, Table, create_engine
+from sqlalchemy import Column, Connection, Integer, MetaData, String, Table, create_engine, event
 
 from recipes.errors import RecipeError
 from recipes.integrations.sqlalchemy import Inbox, Outbox
@@ -21,8 +21,10 @@ from recipes.sync import Delivery, Job, Leadership, Service
 WORKERS = ("first", "second")
 WORKER_VARIABLE = "RESTORE_WORKER"
 DATABASE_FILE = "shop.db"
-ORDER_SECONDS = 0.2
-HOLD_SECONDS = 0.1
+HOLD_SECONDS = 0.2
+
+ORDER_SECONDS = 2.0
+"""An old backup repeats all orders so far, while new ones arrive. At a higher rate, a busy machine never catches up."""
 
 logger = logging.getLogger("application")
 
@@ -38,6 +40,8 @@ facts = Table(
 """Everything that happened, in the order of the commits. ``history.Fact`` describes a row."""
 
 engine = create_engine(f"sqlite:///{DATABASE_FILE}?timeout=60")
+# The database never fails here, so its commits need not wait for the disk.
+event.listen(engine, "connect", lambda connection, _: connection.execute("PRAGMA synchronous=OFF"))
 svc = Service("shop", pools=["default", *os.environ.get(WORKER_VARIABLE, "").split()])
 outbox = Outbox(svc, engine, metadata=metadata)
 inbox = Inbox(svc, engine, metadata=metadata)
@@ -109,7 +113,7 @@ def take_orders(worker: str, stop: threading.Event) -> None:
 
 
 def take_lock(worker: str, stop: threading.Event) -> None:
-    while not stop.wait(HOLD_SECONDS):
+    while not stop.wait(2 * HOLD_SECONDS):
         try:
             with svc.lock("locks/ledger") as held:
                 with exclusively("lock"):

@@ -8,7 +8,6 @@ import random
 import re
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
@@ -26,9 +25,6 @@ from tests.support.waiting import until
 
 RESUME_SECONDS = 90.0
 """How long the workers get to resume. They need about their ttl of 10 seconds, unless the machine is busy."""
-
-WORK_SECONDS = (0.5, 2.0)
-"""The range of the time between a backup and the next restore."""
 
 
 class Outcome(NamedTuple):
@@ -65,7 +61,7 @@ class Campaign:
             self._wait_until_resumed(0, after=0)
             for number in range(1, restores + 1):
                 self._back_up()
-                time.sleep(self._rng.uniform(*WORK_SECONDS))
+                self._wait_for_new_effect()
                 after = self._restore(self._rng.choice(self._backups))
                 self._wait_until_resumed(number, after)
             facts = self._drain()
@@ -95,6 +91,11 @@ class Campaign:
         with self._cluster.root() as root:
             root.maintenance.save_snapshot(backup)
         self._backups.append(backup)
+
+    def _wait_for_new_effect(self) -> None:
+        """Wait until a new order has been relayed, so that even the newest backup lacks something."""
+        earlier = {fact._replace(kind="shipment") for fact in self._facts() if fact.kind == "order"}
+        until(lambda: {fact for fact in self._facts() if fact.kind == "shipment"} - earlier, "no new order is shipped")
 
     def _restore(self, backup: Path) -> int:
         """Lose every member's disk, and restore a backup. Return the number of facts from before the new start."""
