@@ -5,7 +5,7 @@ A bucket has these keys below ``topics.buckets/<topic>/``:
 - ``<lease hex>`` is written with each publish, so its mod revision is the offset of the bucket's last message. The key
   outlives the lease, and tells subscribers which messages they missed;
 - ``<lease hex>/<n>/live`` is written with each batch of n messages, so its version counts them. It outlives the lease
-  too; the suffix makes earlier releases ignore it;
+  too, despite its suffix;
 - ``<lease hex>/live`` expires with the messages.
 
 A publisher that opens a bucket folds the expired ones into the floor:

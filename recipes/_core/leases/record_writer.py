@@ -1,7 +1,7 @@
 """Keeps a record about this process in the store, for operators: its handlers, its problems or its settings' version.
 
 Nothing depends on such a record, so no failure to write it reaches the application. An outage is retried with backoff.
-A rejection, usually for a role that an earlier release granted, is logged once with its remedy, and retried rarely.
+A rejection, usually for an old role that lacks the prefix, is logged once with its remedy, and retried rarely.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ def job_state(
 
     Args:
         declarations: The stored declarations, by the name of their list.
-        worker_lists: The lists that have a worker. Each worker of 0.4.0 counts as a list without a declaration.
+        worker_lists: The lists that have a worker. A list may have no declaration.
         last_time: The latest scheduled time that has a record, in Unix seconds.
         now: The current Unix time.
     """

@@ -68,7 +68,7 @@ GAUGES = {
 """Help texts by metric name, without the ``recipes_`` prefix."""
 
 ITEM_STATES = {"waiting": "queued", "later": "delayed", "in_work": "running", "failed": "dead"}
-"""The state of a job, by its released label."""
+"""The state of a job, by the value of the metric's label."""
 
 _Samples = Iterator[tuple[str, dict[str, str], float]]
 

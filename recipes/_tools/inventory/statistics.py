@@ -169,7 +169,8 @@ def job_alerts(job: Resource, now: float) -> JobAlerts:
     lists = {rest.partition("/")[0] for rest in job.parts["workers"]}
     last_time = max((run.due for run in outcomes(job) if not run.is_manual), default=None)
     state = job_state(declarations, lists, last_time, now)
-    if state.state == UNKNOWN:  # an earlier release ran it last, so only its silence shows that it is gone
+    # A job may have stored runs but no declaration. Only the age of its last run then shows that it is gone.
+    if state.state == UNKNOWN:
         written = max((record.at for record in job.parts["runs"].values()), default=now)
         return JobAlerts(now - written < 2 * longest_gap(job) + ALERT_SECONDS)
     overdue = 0.0 if state.overdue_since is None else now - state.overdue_since

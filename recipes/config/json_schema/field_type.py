@@ -126,7 +126,7 @@ class _Variant:
         fields = []
         for name, rules in self.properties.items():
             marks = as_object(rules)
-            # A schema of 0.8.0 lists only the aliases, without their order.
+            # An older schema lists only the aliases, without their order.
             paths = decode_paths(marks.get(ACCEPTED_MARK)) or ((name,), *decode_paths(marks.get(ALIASES_MARK)))
             fields.append(Field(name, paths, rules, ANY_CASE_MARK in self.rules))
         return fields
@@ -325,7 +325,7 @@ class FieldType:
         """Yield the fields that a group sets, with the paths from which the model reads them."""
         for field in (field for variant in self._groups for field in variant.fields):
             marks = as_object(field.rules)
-            # A schema of 0.8.0 does not say which names the model accepts, or which it tries first.
+            # An older schema does not say which names the model accepts, or which it tries first.
             is_known = ACCEPTED_MARK in marks or ALIASES_MARK not in marks
             if is_known and (path := field.path_in(group)):
                 yield field, path

@@ -1,7 +1,7 @@
 """Decides which undeclared fields of the bases are withheld from a model that would see them. No I/O.
 
 Such a field may be an allowed extra, or a legacy name that a validator maps, or it may belong to another service. Only
-validation tells them apart. Release 0.8.0 withheld them all, so the result without them is the reference: a field must
+validation tells them apart. A stored base must stay valid, so the result without them is the reference: a field must
 neither make that result invalid nor change a value that the own document sets.
 """
 

@@ -1,7 +1,7 @@
 """Lists the living processes that read a key, each with its worst state over all of its layers.
 
-A process reports next to each of its layers, so the reports are joined here. That also works for the processes of
-earlier releases, and for one that has stopped reporting.
+A process reports next to each of its layers, so the reports are joined here. That also works for a process that
+has stopped reporting.
 """
 
 from __future__ import annotations
@@ -187,7 +187,7 @@ def _join(processes: Sequence[Process], key: str, reports: Sequence[Report]) -> 
         by_process[report.process].append(report)
     for process in processes:
         own = process.report
-        # A rejection without a record has no reader ID, and neither have the records of releases before 0.9.0.
+        # A rejection without a record has no reader ID, and neither has an older record.
         same = [one for one in by_process[own.process] if one.reader == own.reader or not (one.reader and own.reader)]
         if same:
             # A process creates all of its records at its start, which tells it from an earlier one with its PID.

@@ -44,7 +44,8 @@ class DueTimes:
             if not self._is_measured:
                 await self._compare_clocks()
             due_at = row.created_ms / 1000 + self._servers_ahead + envelope.delay
-        elif envelope.due_at:  # a row of 0.8.0, which assumes that the clocks of its writer and its relay agree
+        elif envelope.due_at:
+            # An older row has only the time on its writer's clock, which must agree with the relay's.
             due_at = await servers_now(self._client) + envelope.due_at - time.time()
         else:
             return 0

@@ -1,11 +1,11 @@
 """Chooses the keys of a table that has two spellings, such as ``public.events`` and ``events``.
 
 All processes have to use the same keys, or they would elect two relays. They use those of the name without the schema.
-But release 0.8.0 used the name as it was spelled, and granted roles only the keys for that. So a process that names the
-schema keeps the keys of its own spelling if it may not use the others, or if only those keys have been used so far.
+But older stores have keys and roles only for the name as it was spelled. So a process that names the schema
+keeps the keys of its own spelling if it may not use the others, or if only those keys have been used so far.
 
-On MariaDB, 0.8.0 also derived the identity from the connection's database, even if the table was in another one. Those
-keys are kept too if they are the only ones in use. Otherwise 0.8.0 had several relays, which must now become one.
+On MariaDB, older keys may also be derived from the connection's database, even if the table is in another one. Those
+keys are kept too if they are the only ones in use. Otherwise the table had several relays, which must now become one.
 
 If processes still disagree, the record of :mod:`.ownership` lets only one of their relays work, because each spelling
 has its own id for the store.
@@ -57,7 +57,7 @@ class KeyChoice:
         return await self.current(identity)
 
     async def _released_keys(self, preferred: OutboxKeys) -> OutboxKeys | None:
-        """Return the keys for the identity that 0.8.0 computes, if the table's relays have used no others."""
+        """Return the keys derived from the connection's database, if the table's relays have used no others."""
         if (released_identity := self._table.released_identity) is None:
             return None
         released = OutboxKeys.of(self._name, released_identity)

@@ -1,7 +1,7 @@
 """Finds a queue item by id.
 
 Keys sort in delivery order, so an id alone is not a key. A generated id encodes the item's first key, and the attempt
-record names any other. A scan is needed only for an item whose record an earlier release wrote, that has a custom id
+record names any other. A scan is needed only for an item whose record is too old to name its key, that has a custom id
 and no headers, or that failed on a full store, which may keep no record.
 """
 
@@ -75,7 +75,7 @@ class Search:
         return item
 
     async def _legacy_record(self) -> KeyValue | None:
-        """Return the record that an earlier release has written for an id that is an enum member, if there is one."""
+        """Return the legacy record of an id that is an enum member, if there is one."""
         if self._legacy_key is None:
             return None
         record = (await self._store.client.range(self._legacy_key, revision=self.revision, timeout=self._timeout)).first

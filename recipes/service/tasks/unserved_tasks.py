@@ -38,7 +38,7 @@ TASK_ROOTS = (QUEUES, STORED_SCHEDULES)
 
 
 class Leftovers(NamedTuple):
-    """What waits for a task, and whether its queue has a consumer: a plain one, or a worker of an earlier release."""
+    """What waits for a task, and whether its queue has a consumer that is not listed as a worker."""
 
     jobs: int
     running: int

@@ -63,7 +63,7 @@ async def fold(
     keys = state.keys
     if not state.expired:
         return
-    # Releases before 0.7.0 leave the batch counters behind when they fold.
+    # An older topic may still have the batch counters of buckets that were folded.
     stale = {bucket.key for bucket in state.expired} | keys.batched_messages(state.buckets).keys()
     removed = sorted(bucket for bucket in stale if state.get(f"{bucket}/live") is None)[:FOLDED_BUCKETS]
     txn = Txn(

@@ -85,7 +85,7 @@ def _declared_in(item: KeyValue) -> frozenset[tuple[HandlerId, Kinds | None]]:
 
 
 def kinds_of(subscription: Described) -> Kinds | None:
-    """Return the kinds that a subscription handles, or None for a release before 0.9.0, which did not record them."""
+    """Return the kinds that a subscription handles, or None if its stored record does not list them."""
     return Kinds.decode(str(subscription["kinds"]).encode()) if "kinds" in subscription else None
 
 
@@ -133,7 +133,8 @@ def _compare_parameters(plan: Plan, subject: str, task: Described, before: Seque
     """Note a change that breaks the previous release's calls, even if none is queued now."""
     parameters: Mapping[str, bool] = task["parameters"]
     changed: set[str] = set()
-    for old in (one["parameters"] for one in before if "parameters" in one):  # not recorded before 0.10.0
+    # Older records have no parameters.
+    for old in (one["parameters"] for one in before if "parameters" in one):
         changed.update(name for name, is_required in parameters.items() if is_required and not old.get(name))
         if KWARGS not in parameters:
             changed.update(old.keys() - parameters.keys())
