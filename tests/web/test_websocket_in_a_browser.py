@@ -46,11 +46,12 @@ def test_page_can_watch_only_a_server_whose_cors_flag_names_its_origin():
 
 
 def test_foreign_page_can_neither_read_write_nor_watch_a_default_server():
+    # A browser under another name is the hardest to tell from a program.
     with (
         NodeProcess() as site,
         NodeProcess() as server,
         Client(server.endpoint) as kv,
-        browser.start("--host-resolver-rules=MAP rebound.test 127.0.0.1") as chromium,
+        browser.start("--host-resolver-rules=MAP rebound.test 127.0.0.1", "--user-agent=renamed") as chromium,
     ):
         kv.put("key", "old")
         key, old, new = "a2V5", "b2xk", "bmV3"
