@@ -14,6 +14,7 @@ from recipes import Client, ConfigInvalidError, HotConfig
 from recipes._tools.console.values import show
 from recipes.config.documents.document import DocumentFormat, read_document
 from recipes.config.documents.limits import DEPTH_MAX, VALUES_MAX
+from recipes.config.documents.syntax import Loader
 from recipes.config.json_schema.redaction import Redactor
 from recipes.config.json_schema.schema import examine
 from recipes.config.model.binding import Binding
@@ -154,3 +155,10 @@ def test_many_unknown_fields_need_few_validations_and_a_field_that_a_validator_r
     ignored = Binding("app", Renamed, "json").ignored_fields(plain, plain)
     assert set(ignored) == {(name,) for name in plain} - {("other_321",)}
     assert len(validations) < 50
+
+
+def test_yaml_scanner_stops_at_the_first_bracket_past_the_limit() -> None:
+    loader = Loader("[" * 5000 + "]" * 5000)
+    with pytest.raises(ValueError, match="nested more than"):
+        loader.get_single_node()
+    assert loader.index == DEPTH_MAX

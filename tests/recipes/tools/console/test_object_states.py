@@ -80,8 +80,6 @@ async def crawl(visitor: FormClient, addresses: list[str]) -> set[str]:
 @pytest.mark.parametrize("state", VALUES)
 async def test_no_link_or_form_fails_in_any_state(own_node: EmbeddedNode, visitor: FormClient, state: str) -> None:
     keys = {"app": '{"db": {"host": "a"}}', "app.yaml": "db: {host: a}", "app.toml": "db.host = 'a'"}
-    if state in ("nested", "huge"):
-        del keys["app.yaml"]  # YAML's parser is so slow on these values that the test would take minutes.
     value = VALUES[state]
     async with Client(own_node.endpoint, timeout=30) as kv:
         await store_schema(kv, "app")
