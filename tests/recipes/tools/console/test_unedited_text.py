@@ -127,3 +127,26 @@ async def test_invalid_percentage_keeps_the_draft(kv: Client, ann: FormClient, n
     assert "Enter a percentage" in await ann.press("Preview changes", document='{"size": 7}', percent="ten")
     assert (ann.status, ann.form("/configurations/publish").fields["document"]) == (400, '{"size": 7}')
     assert 'value="ten"' in ann.body
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le"])
+async def test_byte_order_mark_and_its_encoding_survive_an_edit_and_a_switch(
+    kv: Client, ann: FormClient, namespace: str, encoding: str
+) -> None:
+    stored = "\ufeffsize = 41 # é\r\nbeta.enabled = false\r\n"
+    await store_schema(kv, "app.toml", Settings)
+    await kv.put("app.toml", stored.encode(encoding))
+    await ann.get(f"/configurations/publish?key={namespace}app.toml")
+    await submit(ann, "/configurations/publish", "document", "41", "42")
+    await ann.send(ann.form("/configurations"))
+    item = await kv.get("app.toml")
+    assert item is not None
+    assert item.value == stored.replace("41", "42").replace("false", "true").encode(encoding)
+
+
+async def test_key_editor_does_not_call_a_byte_order_mark_invalid(kv: Client, ann: FormClient, namespace: str) -> None:
+    await kv.put("app.toml", "\ufeffsize = 41")
+    await ann.get(f"/keys/edit?key={namespace}app.toml")
+    await ann.press("Preview changes", value="\ufeffsize = 42")
+    assert "size = 42" in ann.text
+    assert "no longer valid" not in ann.text
