@@ -70,24 +70,36 @@ def copy_comments(source: str, target: str, format: DocumentFormat) -> str:
     >>> copy_comments("a: 1\\n# new\\nb: 2", "a: 1  # old\\nb: 2", "yaml")
     'a: 1  # old\\n# new\\nb: 2'
     """
-    typed = comments(source, format)
+    typed = _placed_comments(source, format)
     if not typed:
         return target
-    known = {comment[0] for comment in comments(target, format)}
-    fields = sorted((node.entry, path) for path, node in locate(source, format).descendants())
+    known = set(_placed_comments(target, format))
     places = dict(locate(target, format).descendants())
-    reader, editor = _Editor(source, format), _Editor(target, format)
+    editor = _Editor(target, format)
     edits: list[_Edit] = []
-    for comment in (one for one in typed if one[0] not in known):
-        is_trailing = not reader.starts_line(comment.start())
-        index = bisect_left(fields, (comment.start(), ())) - is_trailing
-        node = places.get(fields[index][1]) if 0 <= index < len(fields) else None
-        edits += editor.append(comment[0] + "\n") if node is None else editor.comment(node, comment[0], is_trailing)
+    for text, path, is_trailing in (one for one in typed if one not in known):
+        node = places.get(path)
+        edits += editor.append(text + "\n") if node is None else editor.comment(node, text, is_trailing)
     commented = _apply(target, edits)
     with suppress(ValueError):
         if _identity(read_document(commented, format)) == _identity(read_document(target, format)):
             return commented
     raise ValueError("a new comment would stand inside a value of several lines: move it to another field")
+
+
+def _placed_comments(text: str, format: DocumentFormat) -> list[tuple[str, Path, bool]]:
+    """Return each comment, the path of its field (empty if there is none), and whether it follows that field."""
+    found = comments(text, format)
+    if not found:
+        return []
+    fields = sorted((node.entry, path) for path, node in locate(text, format).descendants())
+    reader = _Editor(text, format)
+    placed = []
+    for comment in found:
+        is_trailing = not reader.starts_line(comment.start())
+        index = bisect_left(fields, (comment.start(), ())) - is_trailing
+        placed.append((comment[0], fields[index][1] if 0 <= index < len(fields) else (), is_trailing))
+    return placed
 
 
 def _identity(value: Json) -> Hashable:

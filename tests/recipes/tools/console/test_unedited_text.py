@@ -81,13 +81,22 @@ async def test_form_changes_only_what_was_edited(kv: Client, ann: FormClient, na
             assert item.value.decode() == stored.replace("41", size), seed
 
 
+@pytest.mark.parametrize(
+    ("stored", "typed", "expected"),
+    [
+        ("pin: 1234  # old\nsize:  1\n", "size: 2 # new", "pin: 1234  # old\nsize:  2  # new\n"),
+        ("pin: 1234\nsize: 1\n", "size: 1 # new", "pin: 1234\nsize: 1  # new\n"),
+        ("pin: 1234  # check\nsize: 1\n", "size: 2 # check", "pin: 1234  # check\nsize: 2  # check\n"),
+        ("pin: 1234\nsize: 1  # check\n", "size: 2 # check", "pin: 1234\nsize: 2  # check\n"),
+    ],
+)
 async def test_comment_that_is_typed_beside_a_hidden_secret_is_stored(
-    kv: Client, ann: FormClient, namespace: str
+    kv: Client, ann: FormClient, namespace: str, stored: str, typed: str, expected: str
 ) -> None:
-    await ConfigStore(kv, "app.yaml", secrets=[("pin",)]).publish("pin: 1234  # old\nsize:  1\n")
+    await ConfigStore(kv, "app.yaml", secrets=[("pin",)]).publish(stored)
     await ann.get(f"/configurations/publish?key={namespace}app.yaml")
-    await submit(ann, "/configurations/publish", "document", "size: 1", "size: 2 # new")
-    assert (await kv.get("app.yaml")).text == "pin: 1234  # old\nsize:  2  # new\n"  # type: ignore[union-attr]
+    await submit(ann, "/configurations/publish", "document", "size: 1", typed)
+    assert (await kv.get("app.yaml")).text == expected  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize(
