@@ -10,7 +10,7 @@ import json
 import math
 import re
 from bisect import bisect_left
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Hashable, Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
@@ -53,6 +53,8 @@ def edit_in_place(stored: str, wanted: str, format: DocumentFormat) -> str | Non
     text = stored
     # The text becomes invalid if, for example, an anchor is removed while an alias remains.
     with suppress(ValueError):
+        if _is_reordered(read_document(stored, format), new, format):
+            return None
         for _ in range(ROUNDS_MAX):
             old = read_document(text, format)
             if _identity(old) == _identity(new):
@@ -85,6 +87,29 @@ def copy_comments(source: str, target: str, format: DocumentFormat) -> str:
         if _identity(read_document(commented, format)) == _identity(read_document(target, format)):
             return commented
     raise ValueError("a new comment would stand inside a value of several lines: move it to another field")
+
+
+def _is_reordered(old: Json, new: Json, format: DocumentFormat) -> bool:
+    """Return whether fields have changed places. Their order can matter, as in a mapping of routes."""
+    if isinstance(old, list) and isinstance(new, list):
+        # Items may have moved, so only those that hold the same data are known to be the same item.
+        unmatched: defaultdict[Hashable, deque[Json]] = defaultdict(deque)
+        for item in old:
+            unmatched[_identity(item)].append(item)
+        matches = ((unmatched[_identity(item)], item) for item in new)
+        return any(_is_reordered(same.popleft(), item, format) for same, item in matches if same)
+    if not (isinstance(old, dict) and isinstance(new, dict)):
+        return False
+    shared = old.keys() & new.keys()
+    groups = [shared]
+    if format == "toml":  # Its tables are written after the other fields, wherever they stood.
+        groups = [
+            {name for name in shared if isinstance(old[name], kind) and isinstance(new[name], kind)}
+            for kind in (dict, str | int | float)
+        ]
+    if any([name for name in old if name in group] != [name for name in new if name in group] for group in groups):
+        return True
+    return any(_is_reordered(old[name], new[name], format) for name in shared)
 
 
 def _placed_comments(text: str, format: DocumentFormat) -> list[tuple[str, Path, bool]]:

@@ -159,3 +159,19 @@ async def test_key_editor_does_not_call_a_byte_order_mark_invalid(kv: Client, an
     await ann.press("Preview changes", value="\ufeffsize = 42")
     assert "size = 42" in ann.text
     assert "no longer valid" not in ann.text
+
+
+@pytest.mark.parametrize(
+    ("key", "stored", "old", "new"),
+    [
+        ("app.yaml", "pin: 1234\nroutes:\n  a: 1\n  b: 2\n", "a: 1\n  b: 2", "b: 2\n  a: 1"),
+        ("app.toml", "pin = 1234\n\n[routes]\na = 1\nb = 2\n", "a = 1\nb = 2", "b = 2\na = 1"),
+    ],
+)
+async def test_fields_can_be_reordered_beside_a_hidden_secret(
+    kv: Client, ann: FormClient, namespace: str, key: str, stored: str, old: str, new: str
+) -> None:
+    await ConfigStore(kv, key, secrets=[("pin",)]).publish(stored)
+    await ann.get(f"/configurations/publish?key={namespace}{key}")
+    await submit(ann, "/configurations/publish", "document", old, new)
+    assert (await kv.get(key)).text == stored.replace(old, new)  # type: ignore[union-attr]
