@@ -175,3 +175,15 @@ async def test_fields_can_be_reordered_beside_a_hidden_secret(
     await ann.get(f"/configurations/publish?key={namespace}{key}")
     await submit(ann, "/configurations/publish", "document", old, new)
     assert (await kv.get(key)).text == stored.replace(old, new)  # type: ignore[union-attr]
+
+
+async def test_hidden_comment_stays_hidden_when_the_last_secret_is_removed(
+    kv: Client, ann: FormClient, namespace: str
+) -> None:
+    await ConfigStore(kv, "app.yaml").publish(f"# The password is {PASSWORD}.\ndb: postgres://u:{PASSWORD}@h/d\n")
+    await ann.get(f"/configurations/publish?key={namespace}app.yaml")
+    await ann.press("Preview changes", document="db: postgres://u@h/d\r\n")
+    assert PASSWORD not in ann.body
+    assert "comments are removed" in ann.text
+    await ann.press("Publish anyway")
+    assert (await kv.get("app.yaml")).text == "db: postgres://u@h/d\n"  # type: ignore[union-attr]
