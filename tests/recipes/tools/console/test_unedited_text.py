@@ -187,3 +187,15 @@ async def test_hidden_comment_stays_hidden_when_the_last_secret_is_removed(
     assert "comments are removed" in ann.text
     await ann.press("Publish anyway")
     assert (await kv.get("app.yaml")).text == "db: postgres://u@h/d\n"  # type: ignore[union-attr]
+
+
+async def test_rollback_that_keeps_a_secret_restores_the_comments_and_layout(
+    kv: Client, ann: FormClient, namespace: str
+) -> None:
+    store = ConfigStore(kv, "app.yaml", secrets=[("pin",)])
+    first = await store.publish("# top\npin: 1234\nsize:  1  # why\n")
+    await store.publish("pin: 5678\nsize: 2\n")
+    await ann.get(f"/configurations/publish?key={namespace}app.yaml&back={first}")
+    await ann.press("Keep the current secrets")
+    await ann.press("Publish")
+    assert (await kv.get("app.yaml")).text == "# top\npin: 5678\nsize:  1  # why\n"  # type: ignore[union-attr]
