@@ -113,3 +113,11 @@ async def test_console_shows_a_readable_error_page_for_a_bad_url(ann: FormClient
     ):
         await ann.get(path)
         assert (ann.status, words in ann.text) == (status, True), ann.text
+
+
+async def test_signing_out_also_ends_the_access_that_the_token_gave(endpoint: str) -> None:
+    async with Console(ClusterAccess((endpoint,), timeout=30), Options(port=0, token="t0ken")) as console:
+        operator = FormClient(console.url)
+        await operator.get("/keys/edit?token=t0ken")
+        await operator.send(Form("/sign-out", {"_xsrf": operator.form("/keys/edit").fields["_xsrf"]}))
+        assert operator.status == 401
