@@ -202,6 +202,31 @@ async def test_group_that_has_filled_a_topic_may_publish_to_it(kv: Client, new_s
         await (asyncio.to_thread(svc.stop) if is_blocking else svc.stop())
 
 
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_two_groups_that_have_filled_a_topic_may_publish_to_it(kv: Client, new_service, is_blocking) -> None:
+    await create_group(Topic(kv, "orders"), "audit")
+    _, waiting = await full_topic(kv)
+    handled = set()
+
+    def following_up(name: str) -> Service:
+        svc = new_service(name)
+
+        async def coroutine(text: str) -> None:
+            if text != "done":
+                await svc.publish("orders", "done")
+                handled.add((name, text))
+
+        def plain(text: str) -> None:
+            asyncio.run_coroutine_threadsafe(coroutine(text), loop).result()
+
+        svc.subscribe("orders")(plain if is_blocking else coroutine)
+        return svc
+
+    loop = asyncio.get_running_loop()
+    async with following_up("audit"), following_up("billing"):
+        await eventually(lambda: len(handled) == 2 * waiting)
+
+
 async def test_refusal_in_the_body_of_a_delivery_or_a_job_uses_no_attempt(kv: Client) -> None:
     orders, _ = await full_topic(kv)
     carts = Topic(kv, "carts")
