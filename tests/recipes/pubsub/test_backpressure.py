@@ -13,7 +13,7 @@ from recipes import Client, Queue, Service, Topic, TopicFullError, sync
 from recipes._core.handlers import backpressure
 from recipes.pubsub.consumer_group.admin.steering import skip_message
 from recipes.pubsub.keys import TopicKeys
-from tests.recipes.pubsub.groups import take
+from tests.recipes.pubsub.groups import commit_prepared, take
 from tests.recipes.pubsub.small_topics import CAPACITY, create_group, fill, payload
 from tests.support.waiting import eventually
 
@@ -202,29 +202,58 @@ async def test_group_that_has_filled_a_topic_may_publish_to_it(kv: Client, new_s
         await (asyncio.to_thread(svc.stop) if is_blocking else svc.stop())
 
 
-@pytest.mark.parametrize("is_blocking", [False, True])
-async def test_two_groups_that_have_filled_a_topic_may_publish_to_it(kv: Client, new_service, is_blocking) -> None:
-    await create_group(Topic(kv, "orders"), "audit")
+async def test_only_groups_that_are_behind_may_publish_to_their_full_topic(kv: Client, new_service) -> None:
+    async def publish_as(group: str) -> bool:
+        svc = new_service(group)
+        outcomes = []
+
+        @svc.subscribe("orders")
+        async def follow_up(text: str) -> None:
+            try:
+                await svc.publish("orders", payload(0))
+                outcomes.append(True)
+            except TopicFullError:
+                outcomes.append(False)
+            await stopped.wait()
+
+        stopped = asyncio.Event()
+        async with svc:
+            await eventually(lambda: outcomes)
+            stopped.set()
+        return outcomes[0]
+
+    topic = Topic(kv, "orders")
+    for group in ("audit", "mail"):
+        await create_group(topic, group)
     _, waiting = await full_topic(kv)
-    handled = set()
+    async with topic.consume("mail") as member:
+        await take(member, waiting - 1)
+    assert (await publish_as("mail"), await publish_as("billing")) == (False, True)
 
-    def following_up(name: str) -> Service:
-        svc = new_service(name)
 
-        async def coroutine(text: str) -> None:
-            if text != "done":
-                await svc.publish("orders", "done")
-                handled.add((name, text))
+async def test_waiting_plain_handler_goes_on_once_its_own_group_is_behind(kv: Client, new_service, caplog) -> None:
+    topic = Topic(kv, "orders")
+    await create_group(topic, "mail")
+    late = await topic.prepare_publish_many([payload(0)] * (CAPACITY + 10))
+    _, waiting = await full_topic(kv)
+    async with topic.consume("mail") as member:
+        await take(member, waiting - 1)
+    svc = new_service("mail", sync.Service)
+    published = []
 
-        def plain(text: str) -> None:
-            asyncio.run_coroutine_threadsafe(coroutine(text), loop).result()
+    @svc.subscribe("orders")
+    def follow_up(text: str) -> None:
+        if text != "done":
+            published.append(svc.publish("orders", "done"))
 
-        svc.subscribe("orders")(plain if is_blocking else coroutine)
-        return svc
-
-    loop = asyncio.get_running_loop()
-    async with following_up("audit"), following_up("billing"):
-        await eventually(lambda: len(handled) == 2 * waiting)
+    await asyncio.to_thread(svc.start)
+    try:
+        await eventually(lambda: WAITS in caplog.text)
+        await commit_prepared(kv, [late])
+        await kv.delete(TopicKeys("orders").group("billing"), prefix=True)
+        await eventually(lambda: published)
+    finally:
+        await asyncio.to_thread(svc.stop)
 
 
 async def test_refusal_in_the_body_of_a_delivery_or_a_job_uses_no_attempt(kv: Client) -> None:
