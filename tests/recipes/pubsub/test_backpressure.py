@@ -78,6 +78,7 @@ async def test_pipeline_loses_nothing_while_its_last_subscriber_is_down(kv: Clie
             while True:
                 await carts.publish(payload(len(accepted)))
                 accepted.append(len(accepted))
+                assert len(accepted) < 5 * CAPACITY, "the first topic does not fill up"
         return len(accepted) > 3 * CAPACITY // 2 and await kv.get(TopicKeys("orders").full) is not None
 
     accepted: list[int] = []
