@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import traceback
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
 from types import MappingProxyType
 from typing import Any, NamedTuple, cast
 
-from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
+from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr, ValidationError
 
 from recipes.config.documents.document import Path, secrets_below
 from recipes.config.documents.model_tree import declared_fields, parts_of
@@ -92,6 +92,26 @@ def secrets_in(value: object, paths: tuple[Path, ...]) -> Iterator[str]:
     ['1234', 'abc']
     """
     return (text for leaf in leaves_of(value, paths) if leaf.is_secret for text in leaf.texts)
+
+
+def secrets_of_validators(error: Exception, paths: Mapping[type, tuple[Path, ...]]) -> Iterator[str]:
+    """Yield the secrets in the arguments and variables of the validators that have raised an error.
+
+    A validation that fails returns no model, so only they have the values of default factories and placeholders.
+
+    Args:
+        error: The error of the validation.
+        paths: For each class of the model, the fields that its schema marks as secret.
+    """
+    causes: list[object] = [error]
+    if isinstance(error, ValidationError):
+        causes = [line.get("ctx", {}).get("error") for line in error.errors(include_url=False, include_input=False)]
+    for cause in causes:
+        for frame, _ in traceback.walk_tb(cause.__traceback__) if isinstance(cause, Exception) else ():
+            for value in list(frame.f_locals.values()):
+                # A field's validator gets the other fields in an object whose class pydantic does not export.
+                is_info = type(value).__name__ == "ValidationInfo"
+                yield from secrets_in(getattr(value, "data", None) if is_info else value, paths.get(type(value), ()))
 
 
 def leaves_of(value: object, secrets: tuple[Path, ...] = (), path: Path = ()) -> Iterator[Leaf]:
