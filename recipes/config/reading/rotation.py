@@ -6,10 +6,12 @@ the documents. The methods read files and run validators, so call them through `
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Sequence
 from typing import Generic
 
-from recipes.config.documents.document import Raw
+from recipes.client.types import Json
+from recipes.config.documents.document import Path, Raw
 from recipes.config.model.binding import Model
 from recipes.config.model.secret_files import Contents, FileField, Reading, Stamp
 from recipes.config.reading.comparison import differs
@@ -32,6 +34,7 @@ class Rotation(Generic[Model]):
         self._files = loader.binding.files
         self._polled: Stamp | None = None
         self._settled = Reading(None, {})
+        self._paths: frozenset[str] = frozenset()  # of all files so far
         self.rejection = ""
 
     @property
@@ -42,7 +45,7 @@ class Rotation(Generic[Model]):
     def start(self) -> None:
         """Accept whatever the files have, since there is nothing earlier to keep."""
         reading = self._files.read()
-        self._settled = reading
+        self._settle(reading)
         self._files.accepted = None if reading.unreadable else reading.contents
 
     def poll(self) -> bool:
@@ -51,7 +54,7 @@ class Rotation(Generic[Model]):
         has_settled = reading.stamp == self._polled and reading[1:] != self._settled[1:]
         self._polled = reading.stamp
         if has_settled:
-            self._settled = reading
+            self._settle(reading)
         return has_settled
 
     def apply(self, in_use: LoadedConfig[Model], newest: Sequence[Raw]) -> LoadedConfig[Model]:
@@ -69,7 +72,7 @@ class Rotation(Generic[Model]):
             for field in {**accepted, **reading.contents}
             if field.kind not in reading.unreadable and accepted.get(field, ...) != reading.contents.get(field, ...)
         ]
-        lost = [field for field in changed if reading.contents.get(field, "") == ""]
+        lost = [one for one in changed if self._is_lost((one.name,), accepted.get(one), reading.contents.get(one, ""))]
         pending = [field for field in changed if field not in lost]
 
         # Files that belong together, such as a certificate and its key, are valid only together. So try all changes
@@ -101,6 +104,23 @@ class Rotation(Generic[Model]):
         self._files.accepted = accepted
         self.rejection = "; ".join(sorted(reasons))
         return in_use
+
+    def _is_lost(self, path: Path, old: Json, new: Json) -> bool:
+        """Return whether the file of a field, or that of one of its parts, is missing or empty."""
+        if not (isinstance(old, dict) and isinstance(new, dict)):
+            # A part without a file of its own is an entry in a JSON file, which may be removed on purpose.
+            return new == "" and (len(path) == 1 or self._has_had_file(path))
+        changed = (name for name in old if old[name] != new.get(name))
+        return any(self._is_lost((*path, name), old[name], new.get(name, "")) for name in changed)
+
+    def _has_had_file(self, path: Path) -> bool:
+        """Return whether a part of a field has had its own file, such as ``db/password`` or ``db__password``."""
+        name = re.compile(r"[\W_]+".join(map(re.escape, path)) + r"($|[\W_])", re.IGNORECASE)
+        return any(map(name.search, self._paths))
+
+    def _settle(self, reading: Reading) -> None:
+        self._settled = reading
+        self._paths = self._paths.union(path for path, *_ in reading.stamp or ())
 
     def _load(self, contents: Contents, raws: Sequence[Raw]) -> LoadedConfig[Model] | Invalid:
         with self._files.trying(contents):

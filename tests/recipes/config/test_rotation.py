@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import Annotated, Any
 
+import pydantic_settings
 import pytest
 from pydantic import AliasChoices, Field, SecretStr, model_validator
 from pydantic_settings import BaseSettings
@@ -171,3 +172,40 @@ async def test_rotation_leaves_the_secret_that_the_program_has_passed(kv: Client
         (folder / "token").write_text("second-token")
         await wait_for_secret(settings, "token", "second-token")
         assert settings.current.api_key == SecretStr("of-the-program")
+
+
+@pytest.mark.parametrize("accident", ["missing", "empty"])
+async def test_file_in_a_subdirectory_rotates_and_keeps_its_secret(kv: Client, folder: Path, accident: str) -> None:
+    source = getattr(pydantic_settings, "NestedSecretsSettingsSource", None)
+    if source is None:
+        pytest.skip("this version of pydantic-settings reads no subdirectories")
+
+    class Nested(BaseSettings, secrets_dir=folder):
+        refunds: bool = True
+        db: dict[str, SecretStr]
+
+        @classmethod
+        def settings_customise_sources(cls, settings_cls: type, **sources: Any) -> Any:
+            return sources["init_settings"], source(sources["file_secret_settings"], secrets_nested_subdir=True)
+
+    rotated = {"user": SecretStr("shop"), "password": SecretStr("second-s3cret")}
+    (folder / "db").mkdir()
+    (folder / "db" / "user").write_text("shop")
+    (folder / "db" / "password").write_text("first-s3cret")
+    async with HotConfig(kv, "c", model=Nested, default=Nested()) as settings:
+        (folder / "db" / "password").write_text("second-s3cret")
+        await settings.wait_for(lambda now: now.db == rotated, timeout=SECONDS_MAX)
+        ACCIDENTS[accident](folder / "db" / "password")
+        assert "missing or empty" in (await settings.wait_refused(timeout=SECONDS_MAX)).reason
+        await kv.put("c", {"refunds": False})
+        assert (await settings.wait_for(lambda now: not now.refunds, timeout=SECONDS_MAX)).db == rotated
+
+
+async def test_entry_of_a_json_file_can_be_removed(kv: Client, folder: Path) -> None:
+    class Tenants(BaseSettings, secrets_dir=folder):
+        keys: dict[str, SecretStr]
+
+    (folder / "keys").write_text('{"ada": "first-s3cret", "bob": "second-s3cret"}')
+    async with HotConfig(kv, "c", model=Tenants, default=Tenants()) as settings:
+        (folder / "keys").write_text('{"ada": "first-s3cret"}')
+        await settings.wait_for(lambda now: list(now.keys) == ["ada"], timeout=SECONDS_MAX)
