@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import pydantic_settings
 import pytest
-from pydantic import AliasChoices, Field, SecretStr, model_validator
+from pydantic import AliasChoices, BaseModel, Field, SecretStr, model_validator
 from pydantic_settings import BaseSettings
 
 from recipes import Client, HotConfig
@@ -209,3 +209,35 @@ async def test_entry_of_a_json_file_can_be_removed(kv: Client, folder: Path) -> 
     async with HotConfig(kv, "c", model=Tenants, default=Tenants()) as settings:
         (folder / "keys").write_text('{"ada": "first-s3cret"}')
         await settings.wait_for(lambda now: list(now.keys) == ["ada"], timeout=SECONDS_MAX)
+
+
+@pytest.mark.parametrize("accident", ["missing", "empty", "invalid"])
+@pytest.mark.parametrize("group", ["own factory", "without init_settings"])
+async def test_bad_file_of_any_nested_class_does_not_hold_up_a_kill_switch(
+    kv: Client, model: Any, folder: Path, group: str, accident: str
+) -> None:
+    class OnlyFiles(model):
+        @classmethod
+        def settings_customise_sources(cls, settings_cls: type, **sources: Any) -> Any:
+            return (sources["file_secret_settings"],)
+
+    class Outer(BaseModel):
+        is_open: bool = True
+        payments: model | OnlyFiles = Field(
+            default_factory=(lambda: model(refunds=False)) if group == "own factory" else OnlyFiles
+        )
+
+    await kv.put("c", {})
+    async with HotConfig(kv, "c", model=Outer) as settings:
+        (folder / "api_key").write_text("second-s3cret")
+        kept = await settings.wait_for(
+            lambda now: now.payments.api_key == SecretStr("second-s3cret"), timeout=SECONDS_MAX
+        )
+        ACCIDENTS[accident](folder / "api_key")
+        await settings.wait_refused(timeout=SECONDS_MAX)
+        for is_open in (False, True):
+            await kv.put("c", {"is_open": is_open})
+            now = await settings.wait_for(lambda now, wanted=is_open: now.is_open == wanted, timeout=SECONDS_MAX)
+            assert (now.payments, problems_of(kv)) == (kept.payments, NOT_APPLIED)
+        await settings.update(is_open=False)
+    assert (await kv.get("c")).json() == {"is_open": False}
