@@ -95,6 +95,12 @@ class KeptKeys:
     blocks: set[object] = field(default_factory=set)
     turns: dict[LockId, asyncio.Lock] = field(default_factory=dict)
 
+    @property
+    def is_borrowed(self) -> bool:
+        """Whether an acquisition uses the keys from outside the transactions that keep them."""
+        keepers = {user for user in self.users if isinstance(user, Transaction)}
+        return bool(self.users.difference(keepers, *(keeper.holders for keeper in keepers)))
+
     def drop(self, user: object) -> asyncio.Task[object] | None:
         """Remove a user. After the last one, return the task that releases the keys."""
         if user not in self.users:
@@ -181,10 +187,19 @@ class Transaction:
         return None if any(block.excludes(lock) for block in self.blocks) else self._oldest_keys.get(lock)
 
     def begin_commit(self) -> None:
-        """Raise ``SessionLostError`` unless the locks are still held. From now on, none is given up."""
+        """Raise ``SessionLostError`` unless the locks are held and not borrowed. From now on, none is given up."""
         self.check()
         self._is_ending = True
+        self._stop_lending()
         for keys in self._kept:
+            # A borrower may have read the old rows, and may overwrite the new ones where its writes are not refused,
+            # for example on another thread. Such a write waits for this commit, so its block is still open.
+            if keys.is_borrowed:
+                raise SessionLostError(
+                    f"lock {keys.contenders[0].lock_name!r} is in use by a thread that had waited {WAIT_SECONDS_MAX:g} "
+                    "s for the transaction that wrote under it, so that was rolled back; begin the transaction inside "
+                    "the lock"
+                )
             for contender in keys.contenders:
                 if not contender.is_held:
                     raise SessionLostError(
@@ -205,9 +220,12 @@ class Transaction:
         self._kept.clear()
         self._oldest_keys.clear()
         active.discard(self)
+        self._stop_lending()
+        await asyncio.shield(start_detached(self._drop(kept)))
+
+    def _stop_lending(self) -> None:
         for lock in [lock for lock, key in lent.items() if key.transaction is self]:
             del lent[lock]
-        await asyncio.shield(start_detached(self._drop(kept)))
 
     async def _drop(self, kept: Sequence[KeptKeys]) -> None:
         for start in range(0, len(kept), CONCURRENT_KEYS_MAX):

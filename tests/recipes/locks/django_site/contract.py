@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -290,6 +290,29 @@ def test_view_that_waits_for_its_own_writer_ends_and_loses_no_update(account, na
             start(deposit, account).result(SECONDS_MAX)
     start(deposit, account).result(SECONDS_MAX)
     assert balance_of(account) == 2
+
+
+def test_borrower_that_writes_on_another_thread_loses_no_update(account, name, short_bound, start):
+    has_read = threading.Event()
+
+    def write(balance: int) -> None:
+        with connections["default"].cursor() as cursor:
+            cursor.execute("UPDATE accounts SET balance = %s WHERE name = %s", [balance, account])
+
+    def borrow() -> None:
+        with svc.lock(name):
+            balance = balance_of(account)
+            has_read.set()
+            start(write, balance + 10).result(SECONDS_MAX)
+
+    with suppress(SessionLostError), transaction.atomic():
+        deposit(account)
+        commits = []
+        transaction.on_commit(lambda: commits.append(1))
+        borrowing = start(borrow)
+        assert has_read.wait(SECONDS_MAX)
+    borrowing.result(SECONDS_MAX)
+    assert balance_of(account) == 10 + len(commits)
 
 
 @pytest.mark.parametrize("kept", ["", "/lines/2"])
