@@ -1,8 +1,8 @@
 """Lets a new job take the id of a dead letter, which gets the id ``<id>~<digest of its payload>`` instead.
 
-A put with the payload of such a letter is a retry of it, and deletes it. So an id has at most one letter for each
-payload. Otherwise a program that keeps enqueuing a failing job would pile up copies, and retrying them would run that
-job many times.
+A job with the payload of such a letter is a retry of it. The letter is deleted when that job takes the id from a dead
+letter, or is dead-lettered itself. So an id has at most one letter for each payload. Otherwise a program that keeps
+enqueuing a failing job would pile up copies, and retrying them would run that job many times.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from hashlib import blake2b
 from recipes.client.txn import CreateRevision, Delete, Get, ModRevision, Operation, Put, Txn
 from recipes.client.types import KeyValue
 from recipes.jobs.queue.keys import DEAD, SET_ASIDE, id_in
-from recipes.jobs.queue.search import Search
+from recipes.jobs.queue.search import Search, origin_of
 from recipes.jobs.queue.store import QueueStore, Tries
 
 DIGEST_BYTES = 8
@@ -52,10 +52,17 @@ async def free_ids(store: QueueStore, values: Mapping[str, bytes], timeout: floa
     retried: list[Operation] = []
     for letter, tries in zip(filter(None, letters), taken.values(), strict=True):
         await _set_aside(store, letter, tries, timeout)
-        copy = _key_aside(letter.key, values[id_in(letter.key)])
-        retried.append(Txn([CreateRevision(copy) > 0], [Delete(copy), Delete(store.tries_key(id_in(copy)))]))
+        retried += delete_copy(store, letter.key, values[id_in(letter.key)])
     # The limit on operations applies to each nested txn separately.
     return [Txn(then=retried)]
+
+
+def delete_copy(store: QueueStore, dead_key: str, value: bytes) -> list[Operation]:
+    """Return the operations that delete the letter with this payload that was renamed from a key, if there is one."""
+    if origin_of(id_in(dead_key)) is not None:  # No other job can take a generated id.
+        return []
+    copy = _key_aside(dead_key, value)
+    return [Txn([CreateRevision(copy) > 0], [Delete(copy), Delete(store.tries_key(id_in(copy)))])]
 
 
 def _may_be_dead(tries: Tries) -> bool:

@@ -66,6 +66,18 @@ async def test_id_has_one_dead_letter_for_each_payload(kv: Client, enqueue) -> N
     assert sorted(await reject(kv, 2)) == ["x", "y"]
 
 
+async def test_payload_that_fails_again_after_another_has_succeeded_has_one_letter(kv: Client) -> None:
+    queue = Queue(kv, "q")
+    await put(kv, "x")
+    await reject(kv)
+    await put(kv, "y")
+    await queue.pop()
+    await put(kv, "x")
+    await reject(kv)
+    assert await letters(kv) == [("a", "x")]
+    assert len(await kv.range("queues/q/tries/", prefix=True)) == 1
+
+
 async def test_letter_whose_copy_is_being_retried_is_not_stored_again(kv: Client) -> None:
     queue = Queue(kv, "q")
     await put(kv, "x")
