@@ -30,6 +30,7 @@ STATUSES = [
     (errors.AcquireTimeoutError(SECRET), 409),
     (errors.ConfigConflictError(SECRET), 409),
     (errors.QueueFullError(SECRET), 429),
+    (errors.TopicFullError(SECRET), 429),
 ]
 
 

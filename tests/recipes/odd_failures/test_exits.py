@@ -37,8 +37,9 @@ async def in_validator(kv, leave):
 
 
 async def in_on_invalid(kv, leave):
+    config = HotConfig(kv, "settings", model=dict)
+    await config.store.publish({"size": 1})
     await kv.put("settings", "[")
-    config = HotConfig(kv, "settings", model=dict, default={})
     config.on_invalid(lambda error: leave())
     async with config:
         pass
