@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from weakref import WeakKeyDictionary, ref
 
+from kvserver.proto.rpc_pb2 import ResponseHeader
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
@@ -16,7 +17,7 @@ from recipes.client.client import Client
 from recipes.client.core import Core
 from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.client.retry import Retry
-from recipes.client.transport.store_identity import StoreMark
+from recipes.client.transport.store_identity import StoreMark, is_restored_between
 from recipes.client.txn import Get
 from recipes.pubsub.keys import TopicKeys
 
@@ -71,13 +72,15 @@ class ConfirmedMessages:
     """
 
     def __init__(self, core: Core) -> None:
-        self.mark = StoreMark()
+        self.mark: StoreMark | ResponseHeader = StoreMark()
         self._newest: _LastMessage | None = None
         self._core = ref(core)
         self._last: dict[tuple[bytes, str], _LastMessage] = {}  # the least recently used first
         self._unchecked: list[_LastMessage] = []
 
-    def add(self, client: Client, keys: TopicKeys, key: str, mark: StoreMark, revision_before: int) -> bool:
+    def add(
+        self, client: Client, keys: TopicKeys, key: str, mark: StoreMark | ResponseHeader, revision_before: int
+    ) -> bool:
         """Remember a message, and return whether the caller must call :meth:`start_check`. Safe on any thread.
 
         Args:
@@ -85,11 +88,11 @@ class ConfirmedMessages:
             mark: The cluster's ID, if the response had it, and the message's offset.
             revision_before: The highest offset before the message was sent, or 0 if it may be a duplicate.
         """
-        is_replaced = mark.revision <= revision_before or mark.is_restored_since(self.mark)
+        is_replaced = mark.revision <= revision_before or is_restored_between(self.mark, mark)
         if is_replaced:
             self._set_aside()
         if mark.revision > self.mark.revision:
-            self.mark = mark if mark.cluster_id else self.mark._replace(revision=mark.revision)
+            self.mark = mark if mark.cluster_id else StoreMark(self.mark.cluster_id, mark.revision)
         last = self._newest
         if last is None or last.keys is not keys:
             self._newest = last = self._use(client, keys)
