@@ -6,13 +6,13 @@ import asyncio
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
 
-from recipes import Client, Message, Resync, Session, SessionState, Topic
+from recipes import Client, Message, Resync, Service, Session, SessionState, Topic
 from recipes.client.internals import store_mark
 from recipes.client.lease_clock import now
 from recipes.pubsub import erased_messages
@@ -127,9 +127,10 @@ async def test_etcd_that_keeps_its_cluster_id_is_recognized_by_its_bumped_revisi
         async with Client(etcd.endpoint, timeout=SECONDS_MAX) as kv, Session(kv, ttl=TTL) as session:
             topic = Topic(kv, "orders")
             await kv.maintenance.save_snapshot(backup)
-            await topic.publish("erased")
+            offset = await topic.publish("erased")
             cluster_id = store_mark(await kv.range("any")).cluster_id
-            async with topic.subscribe() as subscriber:
+            async with topic.subscribe(replay=True) as subscriber:
+                assert (await subscriber.next(SECONDS_MAX)).offset == offset
                 await asyncio.to_thread(restore_in_place, etcd, backup)
                 assert isinstance(await subscriber.next(SECONDS_MAX), Resync)
             assert store_mark(await kv.range("any")).cluster_id == cluster_id
@@ -150,9 +151,9 @@ def restore_in_place(etcd: GenuineEtcd, backup: Path) -> None:
 async def test_subscriber_gets_one_gap_for_each_restore_of_one_backup_and_no_message_twice(site: Site) -> None:
     async with site.client() as kv, Topic(kv, "seats").subscribe() as subscriber:
         topic = Topic(kv, "seats")
+        await site.back_up()
         await topic.publish("first")
         assert (await subscriber.next(SECONDS_MAX)).text == "first"
-        await site.back_up()
         for text in ("second", "third"):
             await site.restore()
             offset = await topic.publish(text)
@@ -160,6 +161,44 @@ async def test_subscriber_gets_one_gap_for_each_restore_of_one_backup_and_no_mes
             assert isinstance(gap, Resync)
             assert gap.after <= gap.trimmed < offset
             assert (await subscriber.next(SECONDS_MAX)).text == text
+
+
+async def test_move_by_snapshot_is_no_gap_for_a_running_subscriber(site: Site) -> None:
+    async with site.client() as kv, AsyncExitStack() as stack:
+        topics = {name: Topic(kv, name) for name in ("read", "trimmed", "quiet")}
+        subscribers = {name: await stack.enter_async_context(topic.subscribe()) for name, topic in topics.items()}
+        for name in ("read", "trimmed"):
+            await topics[name].publish("before")
+            assert (await subscribers[name].next(SECONDS_MAX)).text == "before"
+        await topics["trimmed"].trim(keep=0)
+        await site.back_up()
+        await site.restore()
+        for name, topic in topics.items():
+            await topic.publish("after")
+            assert (await subscribers[name].next(SECONDS_MAX)).text == "after"
+
+
+async def test_broadcast_gets_a_gap_for_a_message_that_was_erased_before_it_arrived(site: Site) -> None:
+    gaps: list[Resync] = []
+    async with site.client() as kv:
+        svc = Service("gateway", endpoints=[str(endpoint) for endpoint in kv.endpoints], ttl=TTL)
+        seen = []
+
+        @svc.subscribe("seats", broadcast=True, on_gap=lambda gap: gaps.append(gap), timeout=SECONDS_MAX)
+        async def note(change: str) -> None:
+            seen.append(change)
+
+        async with svc:
+            await svc.publish("seats", "first")
+            await eventually(lambda: seen)
+            await site.back_up()
+            old = site.server
+            await site.restore()
+            async with Client(old.endpoint) as unreachable:
+                await Topic(unreachable, "seats").publish("missed")
+            await svc.publish("seats", "later")
+            await eventually(lambda: "later" in seen)
+    assert (seen, len(gaps)) == (["first", "later"], 1)
 
 
 async def test_saved_offset_is_a_gap_only_if_the_backup_does_not_reach_it(site: Site) -> None:
