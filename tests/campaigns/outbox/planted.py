@@ -26,12 +26,13 @@ def is_relay_txn(then: Sequence[object]) -> bool:
     return any(isinstance(operation, Put) and str(operation.key).endswith("/stored") for operation in then)
 
 
-def _read_above_mark(transfer: Transfer) -> list[Row]:
+def _read_above_mark(transfer: Transfer) -> tuple[list[Row], bool]:
     mark = getattr(transfer, "mark", 0)
-    rows = [row for row in _read(transfer) if row.seq > mark]
+    rows, are_all = _read(transfer)
+    rows = [row for row in rows if row.seq > mark]
     if rows:
         transfer.mark = rows[-1].seq
-    return rows
+    return rows, are_all
 
 
 async def _txn_without_guard(client: Client, when: Any = (), then: Any = (), *args: Any, **options: Any) -> Any:
