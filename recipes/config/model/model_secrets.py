@@ -6,15 +6,19 @@ calls no method of the application's own classes, which might block or raise.
 
 from __future__ import annotations
 
+import os
+import re
 import traceback
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from enum import Enum
 from types import MappingProxyType
 from typing import Any, NamedTuple, cast
 
-from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr, ValidationError
+from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 
+from recipes.client.types import Json
 from recipes.config.documents.document import Path, secrets_below
 from recipes.config.documents.model_tree import declared_fields, parts_of
 from recipes.config.json_schema.redaction import without_secrets
@@ -94,24 +98,22 @@ def secrets_in(value: object, paths: tuple[Path, ...]) -> Iterator[str]:
     return (text for leaf in leaves_of(value, paths) if leaf.is_secret for text in leaf.texts)
 
 
-def secrets_of_validators(error: Exception, paths: Mapping[type, tuple[Path, ...]]) -> Iterator[str]:
-    """Yield the secrets in the arguments and variables of the validators that have raised an error.
+def default_secrets(kind: type, paths: tuple[Path, ...]) -> Iterator[str]:
+    """Yield the secrets in the defaults of a model's class. This calls the factories of its secret fields."""
+    fields = getattr(kind, "model_fields", None) or getattr(kind, "__dataclass_fields__", {})
+    defaults = {name: field.default for name, field in fields.items()}
+    for name in fields.keys() & {path[0] for path in paths if path}:
+        if callable(factory := fields[name].default_factory):
+            # A factory that fails has no secret to hide, and the validation has reported its error.
+            with suppress(Exception):
+                defaults[name] = factory()
+    return secrets_in(defaults, paths)
 
-    A validation that fails returns no model, so only they have the values of default factories and placeholders.
 
-    Args:
-        error: The error of the validation.
-        paths: For each class of the model, the fields that its schema marks as secret.
-    """
-    causes: list[object] = [error]
-    if isinstance(error, ValidationError):
-        causes = [line.get("ctx", {}).get("error") for line in error.errors(include_url=False, include_input=False)]
-    for cause in causes:
-        for frame, _ in traceback.walk_tb(cause.__traceback__) if isinstance(cause, Exception) else ():
-            for value in list(frame.f_locals.values()):
-                # A field's validator gets the other fields in an object whose class pydantic does not export.
-                is_info = type(value).__name__ == "ValidationInfo"
-                yield from secrets_in(getattr(value, "data", None) if is_info else value, paths.get(type(value), ()))
+def placeholder_values(plain: Json, paths: tuple[Path, ...]) -> Iterator[str]:
+    """Yield the environment variables that a document's secret fields name, since a validator may expand them."""
+    names = re.findall(r"\w+", " ".join(secrets_in(plain, paths)))
+    return (os.environ[name] for name in names if name in os.environ)
 
 
 def leaves_of(value: object, secrets: tuple[Path, ...] = (), path: Path = ()) -> Iterator[Leaf]:
