@@ -35,6 +35,7 @@ NOT_RUN = {
     "short-answers#change-the-log-level-in-all-processes",
     "short-answers#per-tenant-settings",
     "release-a-canary",  # Its walkthrough runs it.
+    "upgrade-a-cluster#roles-that-are-too-wide",  # tests/released/test_roles.py runs it on an old role.
     "trace-and-monitor-services#let-prometheus-discover-your-instances",  # The sidecars' tests run it with Prometheus.
     # These need a container engine. The shop_steps.py files in tests/foreign run them, except for the push.
     "deploy-your-application#build-the-image",

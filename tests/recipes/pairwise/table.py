@@ -48,7 +48,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "concurrency": {"3": 3},
     "prefetch": {"0": 0, "8": 8},
     "on_dead_letter": {"plain": Callback(is_async=False), "async": Callback(is_async=True)},
-    "keep": {"None": None},
+    "keep": {"3600": 3600},
     "max_items": {"10": 10},
     "pool": {"named": "reports"},
     "group": {"named": "accounting"},
