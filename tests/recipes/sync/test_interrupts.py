@@ -81,17 +81,28 @@ CALLS: dict[str, tuple[Callable[[Client], Any], str, str]] = {
 @pytest.mark.parametrize("name", CALLS)
 def test_blocking_acquire_interrupted_at_any_point_leaves_no_leased_key(kv: Client, name: str) -> None:
     create, acquire, end = CALLS[name]
-    attrgetter(end)(getattr(create(kv), acquire)())()
+
+    def finish(recipe: object, result: object) -> None:
+        attrgetter(end)(result)()
+        # The main thread counts as working under a lock until it releases it, even without a session.
+        if isinstance(recipe, sync.Lock | sync.Semaphore):
+            recipe.release()
+        elif isinstance(recipe, sync.DoubleBarrier):
+            recipe.leave()
+
+    recipe = create(kv)
+    finish(recipe, getattr(recipe, acquire)())
     results = []
     for point in each_point():
-        method = getattr(create(kv), acquire)
+        recipe = create(kv)
+        method = getattr(recipe, acquire)
 
         def call() -> None:
             nonlocal results
             results = [method()]  # noqa: B023
 
         if not point.run(call):
-            attrgetter(end)(results[0])()
+            finish(recipe, results[0])
         until(lambda: not leased(kv), point.__repr__)
 
 
