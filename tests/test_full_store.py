@@ -89,7 +89,10 @@ async def test_locks_and_elections_still_work_after_a_runaway_producer_fills_the
     tmp_path: Path, producer: str
 ) -> None:
     async with small_store(tmp_path, 500_000) as (server, kv):
-        queue, topic, expiring = Queue(kv, "mail"), Topic(kv, "news"), Topic(kv, "news", keep_seconds=86_400)
+        queue = Queue(kv, "mail")
+        # A topic can fill the store only if its default limit is turned off.
+        topic = Topic(kv, "news", keep_messages=None)
+        expiring = Topic(kv, "news", keep_messages=None, keep_seconds=86_400)
         produce = {
             "queue": lambda: queue.put("x" * 1000),
             "topic": lambda: topic.publish("x" * 1000),

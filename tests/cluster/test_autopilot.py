@@ -121,7 +121,7 @@ def test_machine_that_rejoins_with_an_empty_disk_replaces_its_old_cluster_member
     tended.wait(3)
     assert tended.voters == {1, 2, 3, 9} - {old}
     assert not tended.report().waiting
-    told = [text for name, level, text in caplog.record_tuples if "cluster.healing" in name and level == logging.INFO]
+    told = [text for name, level, text in caplog.record_tuples if name.endswith(".healer") and level == logging.INFO]
     assert [text.split()[0] for text in told] == ["admitted", "removed", "promoted"]
     counts = tended.healers[tended.leader.member_id].samples()["kvserver_cluster_decisions_total"]
     assert {kind: count for (kind,), count in counts.items() if count} == {"admit": 1, "replace": 1, "promote": 1}

@@ -297,7 +297,8 @@ REST = Scenario(
                 )
             ),
             request("POST", "/livez"),
-            request("HEAD", "/readyz", "-I", hide=(r"Date: .*",)),
+            # By default, only etcd lets every origin read its responses.
+            request("HEAD", "/readyz", "-I", hide=(r"Date: .*", r"(?<=Allowed\r\n)(Access-Control-.*\n)*")),
             request("POST", "/readyz/non_learner"),
         ),
     ],
