@@ -104,8 +104,7 @@ def test_kvctl_does_not_warn_about_a_queue_that_is_named_like_a_subcommand() -> 
 
 def test_kvctl_elections_suggests_the_full_name_of_a_services_election() -> None:
     full_name = "leaders/dispatch/planner"
-    with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
-        Election(kv, full_name).campaign("north")
+    with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv, Election(kv, full_name).lead("north"):
         for name in ("planner", "dispatch", "dispatch/planner"):
             hint = f"found nothing named {name}: did you mean {full_name}?\n"
             assert kvctl(node.endpoint, "elections", name)[1] == hint

@@ -1,22 +1,25 @@
-"""Prefixes and retention work with the roles that ``grant-service`` derives."""
+"""Topics work with the roles that ``grant-service`` derives, and the grants that errors advise are sufficient."""
 
 from __future__ import annotations
 
 import asyncio
+import re
+import sys
+from types import SimpleNamespace
 
 import pytest
 
-from recipes import Client, ClientError, Service, Topic, TopicFullError
+from recipes import Client, ClientError, ConfigInvalidError, HotConfig, Service, Topic, TopicFullError
 from recipes._core.store_quota import store_quota
 from recipes._tools.inventory.service_grants import grants_for
 from recipes._tools.inventory.topics import lost_by_group
 from recipes.pubsub.consumer_group import shard
 from recipes.pubsub.consumer_group.losses.expired_messages import fold_expired
-from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.keys import CONSUMER_GROUPS, TopicKeys
 from recipes.service.internals import recipe_uses
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.topics import broadcast, declared_limits
-from tests.recipes.pubsub.small_topics import CAPACITY, create_group, payload, shrink_topics
+from tests.recipes.pubsub.small_topics import CAPACITY, create_group, fill, payload, shrink_topics
 from tests.recipes.tools.inventory.guarded_cluster import cluster  # noqa: F401
 from tests.support.waiting import eventually
 
@@ -179,3 +182,47 @@ async def test_publisher_role_trims_a_topic_without_groups_and_is_refused_by_a_f
                     await svc.publish("orders", payload(number))
         assert len(await Topic(root, "views").messages()) < CAPACITY
         assert len(await Topic(root, "orders").messages()) == number
+
+
+async def test_advised_grant_reopens_a_topic_whose_publisher_may_not_read_the_groups(cluster, service_of, monkeypatch):  # noqa: F811
+    shrink_topics(monkeypatch)
+    svc, root = await service_of("writer")
+    monkeypatch.setitem(sys.modules, "writer_service", SimpleNamespace(svc=svc))
+    async with root:
+        for needed, _ in grants_for([RecipeUse("publish", "notes")], b""):
+            if not needed.key.startswith(CONSUMER_GROUPS.encode()):
+                await root.auth.grant_permission(
+                    "writer", needed.access, needed.key, range_end=needed.range_end or None
+                )
+    async with Client(cluster.endpoint, user="writer", password="pw", timeout=60) as kv:
+        topic = Topic(kv, "notes")
+        await fill(topic)
+        with pytest.raises(TopicFullError, match="may not read") as caught:
+            await topic.publish(payload(0))
+        advice = re.search(r"`kvctl (.*?)`", str(caught.value))[1]
+        await asyncio.to_thread(cluster.run, advice.replace("ROLE MODULE:NAME", "writer writer_service:svc"))
+        for number in range(2 * CAPACITY):
+            await topic.publish(payload(number))
+
+
+async def test_advised_grant_lets_a_reader_restart_after_a_bad_first_edit(cluster, service_of):  # noqa: F811
+    _, root = await service_of("reader")
+    await asyncio.to_thread(cluster.run, "role grant-recipe reader config shop/")
+
+    async def restart_after_bad_edit(*, may_report):
+        config = HotConfig(kv, "shop/prices", model=dict, default={"tea": 3})
+        async with config:
+            await root.put("shop/prices", "[")
+            await config.wait_refused()
+            if may_report:
+                await eventually(config.store.refusals)
+        async with config:
+            return config.current
+
+    async with root, Client(cluster.endpoint, user="reader", password="pw", timeout=60) as kv:
+        with pytest.raises(ConfigInvalidError) as caught:
+            await restart_after_bad_edit(may_report=False)
+        advice = re.search(r"needs `kvctl (.*?)`", "\n".join(caught.value.__notes__))[1]
+        await asyncio.to_thread(cluster.run, advice.replace("ROLE", "reader"))
+        await root.delete("shop/prices")
+        assert await restart_after_bad_edit(may_report=True) == {"tea": 3}

@@ -31,6 +31,8 @@ RUN_ELSEWHERE = {
     "permission_advice: role grant-permission": "client/test_permission_advice.py",
     "lock_grant: role grant-recipe": "client/test_permission_advice.py",
     "lock_grant: role grant-permission": "client/test_permission_advice.py",
+    "backlog_limit: role grant-service": "tools/inventory/test_topic_grants.py",
+    "start_checks: role grant-recipe": "tools/inventory/test_topic_grants.py",
     "undelete: undelete": "tools/ctl/admin/test_undelete.py",
     "job_attempt: queue cancel": "tools/ctl/admin/test_problems.py",
     "delivery: topics skip": "tools/ctl/admin/test_problems.py",
@@ -65,10 +67,7 @@ MENTIONS = {
     "variables: template",
     "model_editor: config",
     "model_editor: config publish",
-    "secret_check: config unset",
     "secret_mask: config history",
-    # The parser of documents knows neither the key nor the namespace.
-    "syntax: config set",
 }
 """The literal texts that may contain a command which takes a namespace."""
 

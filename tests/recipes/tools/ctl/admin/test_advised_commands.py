@@ -107,7 +107,7 @@ def latest_remedy(kv: Client) -> str:
     return kv._problems.current(0)[-1].problem.remedy
 
 
-@covers("failure_report: topics skip", "seek: topics skip", "growth: topics retry", "growth: topics delete")
+@covers("failure_report: topics skip", "seek: topics skip", "growth: topics retry", "backlog_record: topics delete")
 async def stuck_messages(kv: Client, operator: Operator) -> None:
     topic = Topic(kv, NAME)
     async with topic.consume(GROUP, shards=1, ttl=600) as member:
