@@ -25,7 +25,7 @@ from recipes import CancelResult, ConfigStore, HotConfig, Queue, Service, Topic,
 from recipes._tools.console.options import Options
 from recipes._tools.console.server import Console
 from recipes._tools.inventory.alerts.connection import ClusterAccess
-from recipes.errors import ClientError
+from recipes.errors import ClientError, ConfigInvalidError
 from recipes.integrations.sqlalchemy import Inbox
 from recipes.jobs.queue.cancel import cancel_job
 from recipes.service.recipe_use import RecipeUse
@@ -108,7 +108,8 @@ async def test_older_role_warns_with_the_command_that_grants_the_history(secured
     shop = await add_shop(secured)
     await revoke_history(secured, shop)
     await publish_rejected_version(secured)
-    assert await price_at_start(shop, default=Settings()) == 1
+    with pytest.raises(ConfigInvalidError):
+        await price_at_start(shop, default=Settings())
 
     (warning,) = [message for message in caplog.messages if "cannot search its history" in message]
     command = warning.rpartition(": kvctl ")[2].replace("ROLE", shop.name)
