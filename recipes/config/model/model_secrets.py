@@ -17,8 +17,8 @@ from types import MappingProxyType
 from typing import Any, NamedTuple, cast
 
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
+from pydantic.fields import FieldInfo
 
-from recipes.client.types import Json
 from recipes.config.documents.document import Path, secrets_below
 from recipes.config.documents.model_tree import declared_fields, parts_of
 from recipes.config.json_schema.redaction import without_secrets
@@ -101,6 +101,8 @@ def secrets_in(value: object, paths: tuple[Path, ...]) -> Iterator[str]:
 def default_secrets(kind: type, paths: tuple[Path, ...]) -> Iterator[str]:
     """Yield the secrets in the defaults of a model's class. This calls the factories of its secret fields."""
     fields = getattr(kind, "model_fields", None) or getattr(kind, "__dataclass_fields__", {})
+    # A dataclass stores pydantic's `Field(...)` as the default of its own field.
+    fields = {name: one.default if isinstance(one.default, FieldInfo) else one for name, one in fields.items()}
     defaults = {name: field.default for name, field in fields.items()}
     for name in fields.keys() & {path[0] for path in paths if path}:
         if callable(factory := fields[name].default_factory):
@@ -110,9 +112,9 @@ def default_secrets(kind: type, paths: tuple[Path, ...]) -> Iterator[str]:
     return secrets_in(defaults, paths)
 
 
-def placeholder_values(plain: Json, paths: tuple[Path, ...]) -> Iterator[str]:
-    """Yield the environment variables that a document's secret fields name, since a validator may expand them."""
-    names = re.findall(r"\w+", " ".join(secrets_in(plain, paths)))
+def placeholder_values(secrets: Iterable[str]) -> Iterator[str]:
+    """Yield the environment variables that the texts of secret fields name, since a validator may expand them."""
+    names = re.findall(r"\w+", " ".join(secrets))
     return (os.environ[name] for name in names if name in os.environ)
 
 
