@@ -240,6 +240,21 @@ async def test_publisher_reports_only_the_topics_with_erased_messages(site: Site
         assert await erased_topics(kv) == ["topic 'new'", "topic 'orders'"]
 
 
+async def test_topic_that_outlives_its_connection_still_reports_erased_messages(site: Site) -> None:
+    kv = Service("shop", endpoints=[str(endpoint) for endpoint in site.client().endpoints]).client
+    topic = Topic(kv, "orders")
+    await topic.publish("kept")
+    await kv.close()
+    try:
+        await site.back_up()
+        await topic.publish("erased")
+        await site.restore()
+        await Topic(kv, "other").publish("after")
+        assert await erased_topics(kv) == ["topic 'orders'"]
+    finally:
+        await kv.close()
+
+
 async def test_move_by_snapshot_is_no_loss_for_a_publisher_or_a_consumer_group(site: Site) -> None:
     handled = []
 
