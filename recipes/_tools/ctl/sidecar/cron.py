@@ -80,8 +80,9 @@ class CrontabRunner:
         if flags.text("overlap") not in _OVERLAPS:
             raise bad_args(f"--overlap {flags.text('overlap')}: expected skip, wait or allow")
         self._overlap = _OVERLAPS[flags.text("overlap")]
-        self._late = max(seconds_of(invocation, "catch-up"), LATE_SECONDS_MIN)
-        if self._late > LATE_SECONDS_MAX:
+        late = max(seconds_of(invocation, "catch-up"), LATE_SECONDS_MIN)
+        self._late = late if "catch-up" in flags.given else None
+        if late > LATE_SECONDS_MAX:
             raise bad_args(f"--catch-up: must be at most {LATE_SECONDS_MAX / 3600:g}h")
         self._retry, self._ttl = flags.on("retry"), flags.number("ttl")
         self._retry_delay = seconds_of(invocation, "retry-delay")

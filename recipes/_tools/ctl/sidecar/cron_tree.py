@@ -28,7 +28,12 @@ def cron_run() -> Command:
         "Runs the jobs of a crontab, with each run on only one machine",
         "recipes._tools.ctl.sidecar.cron:run",
         flags=(
-            Flag("catch-up", 60 * _SECOND, "how late a job's most recent missed run may still start", kind=DURATION),
+            Flag(
+                "catch-up",
+                0,
+                "how late a job's most recent missed run may still start (default: half its period, from 1m to 1h)",
+                kind=DURATION,
+            ),
             Flag("overlap", "skip", "policy if a job is due while it is running on any machine: skip, wait or allow"),
             Flag("retry", False, "retry a run that fails or whose machine dies, up to five attempts"),
             Flag("retry-delay", 5 * _SECOND, "delay before the first retry; quadruples each time", kind=DURATION),
