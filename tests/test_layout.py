@@ -17,7 +17,7 @@ WITHOUT_OWN_DESIGN = re.compile(r"recipes/sync/|/management|/migrations")
 
 def test_underscores_appear_only_in_folders_that_users_import_from():
     private = {path for module in MODULES for path in (module, *module.parents) if re.match("_[a-z]", path.name)}
-    assert Path("recipes/_tools") in private
+    assert Path("recipes/_runtime") in private
     assert {path for path in private if not IMPORTED_BY_USERS.fullmatch(path.parent.as_posix())} == set()
 
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from recipes._base.loggers import get_logger
 from recipes._core.handlers.redelivery import is_store_full
+from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.txn import Put
 from recipes.errors import ClientError

@@ -18,15 +18,15 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import Any, TypeVar
 
-from recipes._base.callables import Adapter, call_checked, function_name
-from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.problems import ProblemReporter
+from recipes._runtime.callables import Adapter, call_checked, function_name
+from recipes._runtime.event_loops.background import background_loop
+from recipes._runtime.event_loops.cross_thread import post_unless_closed
+from recipes._runtime.event_loops.forking import register_after_fork
+from recipes._runtime.event_loops.loop_bypass import running_loop
+from recipes._runtime.event_loops.loop_shutdown import start_later
+from recipes._runtime.loggers import for_recipe, get_logger
 from recipes.client.client import Client
-from recipes.client.event_loops.background import background_loop
-from recipes.client.event_loops.cross_thread import post_unless_closed
-from recipes.client.event_loops.forking import register_after_fork
-from recipes.client.event_loops.loop_bypass import running_loop
-from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.lease_clock import now
 
 logger = get_logger("recipes.functions")

@@ -12,12 +12,12 @@ from collections.abc import Coroutine
 from contextvars import Context
 from typing import Any
 
-from recipes._base.failures import failure_of
-from recipes._base.lifecycle import is_unexpected, log_if_failed, start_detached
-from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
+from recipes._runtime.event_loops.background import is_stopped_by_exit
+from recipes._runtime.failures import failure_of
+from recipes._runtime.lifecycle import is_unexpected, log_if_failed, start_detached
+from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
-from recipes.client.event_loops.background import is_stopped_by_exit
 
 logger = get_logger("recipes.background")
 

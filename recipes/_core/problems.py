@@ -12,8 +12,8 @@ import logging
 import math
 from datetime import UTC, datetime
 
-from recipes._base.instruments import report_problem_kind
-from recipes._base.problem import Problem, Report
+from recipes._runtime.instruments import report_problem_kind
+from recipes._runtime.problem import Problem, Report
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
 

@@ -2,7 +2,7 @@
 
 A ``send`` span puts its context into the headers, and each attempt's ``process`` span is its child, so a request, the
 work that it causes and all retries form one trace. Headers that have a context already keep it, and the span links to
-it, unless a handler forwards its own message's. Without a provider (:mod:`recipes._base.instruments`) nothing is
+it, unless a handler forwards its own message's. Without a provider (:mod:`recipes._runtime.instruments`) nothing is
 imported and no header is added. Propagators, samplers and span processors are the application's code: their errors are
 logged, and never fail an operation.
 """
@@ -16,11 +16,11 @@ from contextlib import contextmanager
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
-from recipes._base.callables import comes_from_signal
-from recipes._base.instruments import instruments, tracer
-from recipes._base.loggers import get_logger
 from recipes._core.metadata import encode_metadata
 from recipes._core.trace_headers import additions, by_lowercase_name
+from recipes._runtime.callables import comes_from_signal
+from recipes._runtime.instruments import instruments, tracer
+from recipes._runtime.loggers import get_logger
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context

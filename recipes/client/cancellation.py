@@ -7,7 +7,7 @@ recover. So each recipe call runs in its own task:
 - ``timeout=``, ``asyncio.timeout``, cancellation and Ctrl-C take effect within :data:`CLEANUP_SECONDS`; otherwise
   closing takes at most the client's timeout;
 - remaining cleanup continues in a background task until the client is closed
-  (:mod:`recipes.client.event_loops.background_cleanup`); anything left after that expires with its lease.
+  (:mod:`recipes._runtime.event_loops.background_cleanup`); anything left after that expires with its lease.
 
 A recipe's public method is ``return await opening(client, self._open())`` or ``await closing(client, self._close())``.
 ``_open`` and ``_close`` can ignore deadlines: writes go through :func:`~recipes.client.idempotent_writes.shielded`, and

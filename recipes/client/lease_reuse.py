@@ -12,7 +12,7 @@ from collections import defaultdict, deque
 from contextvars import Context
 from typing import NamedTuple
 
-from recipes.client.event_loops.background import is_process_exiting, lease_loop
+from recipes._runtime.event_loops.background import is_process_exiting, lease_loop
 from recipes.client.lease_clock import now
 from recipes.client.transport.keepalive import KeepaliveHub, LeaseKeeper
 

@@ -43,8 +43,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TypeVar
 
-from recipes._base.instruments import instruments
-from recipes._base.lifecycle import first_of
+from recipes._runtime.instruments import instruments
+from recipes._runtime.lifecycle import first_of
 from recipes.client.lease_clock import now
 from recipes.client.pacer import pacer_of
 from recipes.errors import ClientError, is_outage, is_transient

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Protocol
 from weakref import WeakKeyDictionary
 
 from kvserver.errors import Code, LeaseExistsError
-from recipes._base.arguments import in_seconds
-from recipes.client.event_loops.loop_bypass import on_calling_thread, to_loop
+from recipes._runtime.arguments import in_seconds
+from recipes._runtime.event_loops.loop_bypass import on_calling_thread, to_loop
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import AttemptTimeout

@@ -7,7 +7,7 @@ from copy import copy
 from dataclasses import replace
 from typing import Self
 
-from recipes._base.serialization import Storable, to_value
+from recipes._runtime.serialization import Storable, to_value
 from recipes.client.key_ranges import to_bytes
 from recipes.client.tracked_lease_id import PendingPut, PendingPuts, TrackedLeaseId
 from recipes.client.txn import Operation, Put, Txn

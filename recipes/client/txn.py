@@ -18,7 +18,7 @@ from typing import ClassVar, Literal, TypeAlias
 
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
-from recipes._base.serialization import Storable, to_value
+from recipes._runtime.serialization import Storable, to_value
 from recipes.client.key_ranges import resolve, to_bytes
 from recipes.client.types import LeaseLike, lease_id_of
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Protocol, TypeAlias, overload
 
 from kvserver.proto import kv_pb2, rpc_pb2
-from recipes._base.lifecycle import any_thread
-from recipes._base.serialization import Model, parse_model
+from recipes._runtime.lifecycle import any_thread
+from recipes._runtime.serialization import Model, parse_model
 from recipes.client.key_ranges import to_text
 from recipes.client.tracked_lease_id import TrackedLeaseId
 

@@ -17,8 +17,8 @@ from typing import Self
 
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2
-from recipes._base.arguments import TimeLimit
-from recipes._base.lifecycle import Condition, Reader, optionally_awaited
+from recipes._runtime.arguments import TimeLimit
+from recipes._runtime.lifecycle import Condition, Reader, optionally_awaited
 from recipes.client.transport.watch import Subscription, WatchHub, WatchSink, WatchSpec
 from recipes.client.types import WatchEvent
 from recipes.errors import ClientError, ForkedError, RecipeError

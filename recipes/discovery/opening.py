@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from recipes._base.lifecycle import start_detached
-from recipes.client.event_loops.cross_thread import post_unless_closed, run_on_loop
-from recipes.client.event_loops.loop_bypass import running_loop
+from recipes._runtime.event_loops.cross_thread import post_unless_closed, run_on_loop
+from recipes._runtime.event_loops.loop_bypass import running_loop
+from recipes._runtime.lifecycle import start_detached
 from recipes.errors import ClientError
 
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 
 from kvserver.proto import kv_pb2
 from recipes._core.rejected_watch import RejectedWatch
+from recipes._runtime.event_loops.loop_shutdown import start_later
 from recipes.client.client import Client
-from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.transport.watch import WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
 

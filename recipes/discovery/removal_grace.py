@@ -19,9 +19,9 @@ from contextvars import Context
 from dataclasses import dataclass
 
 from kvserver.proto import kv_pb2
-from recipes._base.instance import Instance, Status
 from recipes._core.mirror.file_cache import State
 from recipes._core.mirror.prefix_mirror import Change, Mirror
+from recipes._runtime.instance import Instance, Status
 
 GRACE_SECONDS = 15.0
 """How long a vanished instance stays: time for several attempts to reconnect, and to register again."""

@@ -25,8 +25,8 @@ from itertools import takewhile
 from kvserver.proto import kv_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._core.leases.leased_key import Wake
+from recipes._runtime.event_loops.forking import after_fork_in_child
 from recipes.client.client import Client
-from recipes.client.event_loops.forking import after_fork_in_child
 from recipes.client.transport.watch import Subscription, WatchHub, WatchSink, WatchSpec
 from recipes.errors import ClientError
 

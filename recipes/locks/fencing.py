@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Protocol
 
-from recipes._base.lifecycle import any_thread
+from recipes._runtime.lifecycle import any_thread
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes, to_text

@@ -14,7 +14,7 @@ from itertools import pairwise
 
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
-from recipes._base.arguments import in_seconds
+from recipes._runtime.arguments import in_seconds
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.session import attempt_seconds

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from recipes._base.arguments import check_client, default_owner
 from recipes._core.wait_until import wait_until
+from recipes._runtime.arguments import check_client, default_owner
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.txn import Put, Version

@@ -16,10 +16,10 @@ from datetime import timedelta
 from typing import Literal, Self, TypeAlias
 from weakref import ref
 
-from recipes._base.arguments import TimeLimit
-from recipes._base.callables import call_inline
-from recipes._base.lifecycle import Condition, Openable, Reader, any_thread, optionally_awaited
 from recipes._core.mirror.prefix_mirror import Change, Mirror
+from recipes._runtime.arguments import TimeLimit
+from recipes._runtime.callables import call_inline
+from recipes._runtime.lifecycle import Condition, Openable, Reader, any_thread, optionally_awaited
 from recipes.client.client import Client
 from recipes.client.internals import outage_note
 from recipes.client.key_ranges import to_bytes, to_text

@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from weakref import WeakValueDictionary
 
-from recipes._base.arguments import check_client, check_timeout, whole_number
-from recipes._base.callables import call_inline
+from recipes._runtime.arguments import check_client, check_timeout, whole_number
+from recipes._runtime.callables import call_inline
+from recipes._runtime.event_loops.forking import after_fork_in_child
 from recipes.client.client import Client
-from recipes.client.event_loops.forking import after_fork_in_child
 from recipes.client.internals import outage_note
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import now

@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 from datetime import timedelta
 
-from recipes._base.arguments import whole_number
+from recipes._runtime.arguments import whole_number
+from recipes._runtime.event_loops.forking import notice_fork, register_after_fork
 from recipes.client.client import Client
-from recipes.client.event_loops.forking import notice_fork, register_after_fork
 from recipes.primitives.counter import Counter
 
 BLOCK_MAX = 1_000_000_000

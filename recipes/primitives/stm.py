@@ -18,9 +18,9 @@ from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Literal, TypeAlias, TypeVar, get_args
 
-from recipes._base.arguments import check_client, check_timeout
-from recipes._base.callables import check_function, perform
-from recipes._base.serialization import Storable, to_value
+from recipes._runtime.arguments import check_client, check_timeout
+from recipes._runtime.callables import check_function, perform
+from recipes._runtime.serialization import Storable, to_value
 from recipes.client.client import Client
 from recipes.client.internals import outage_note
 from recipes.client.key_ranges import to_bytes

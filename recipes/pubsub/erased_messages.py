@@ -10,12 +10,12 @@ from __future__ import annotations
 from weakref import WeakKeyDictionary, ref
 
 from kvserver.proto.rpc_pb2 import ResponseHeader
-from recipes._base.lifecycle import start_detached
-from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
+from recipes._runtime.event_loops.loop_bypass import to_loop
+from recipes._runtime.lifecycle import start_detached
+from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.core import Core
-from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.client.retry import Retry
 from recipes.client.transport.store_identity import StoreMark, is_restored_between
 from recipes.client.txn import Get

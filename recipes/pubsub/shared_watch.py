@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2
-from recipes._base.lifecycle import Condition
+from recipes._runtime.lifecycle import Condition
 from recipes.client.client import Client
 from recipes.client.transport.watch import WatchHub, WatchSink, WatchSpec
 from recipes.client.watcher import EVENT_BYTES, QUEUE_BYTES_MAX, QUEUE_EVENTS_MAX, UNREAD_BYTES_MAX

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from recipes._base.lifecycle import concurrently, first_of, start_detached
-from recipes._base.loggers import get_logger
 from recipes._core.handlers.dispatcher import UNLIMITED, Dispatcher
 from recipes._core.handlers.host import Host
 from recipes._core.leases.session_source import SharedSession
+from recipes._runtime.lifecycle import concurrently, first_of, start_detached
+from recipes._runtime.loggers import get_logger
 from recipes.client.cancellation import past_deadline, wait_for_cleanup
 from recipes.client.client import Client
 from recipes.client.lease_clock import SessionState, now

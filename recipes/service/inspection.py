@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from recipes.client.event_loops.cross_thread import run_blocking
+from recipes._runtime.event_loops.cross_thread import run_blocking
 from recipes.errors import RecipeError
 
 if TYPE_CHECKING:

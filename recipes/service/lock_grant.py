@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from string import Formatter
 
-from recipes._base.kvctl_command import kvctl_command
+from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.key_ranges import to_text
 from recipes.errors import ClientError
 

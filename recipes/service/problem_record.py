@@ -22,15 +22,15 @@ from typing import NamedTuple
 import orjson
 
 from kvserver.errors import Code
-from recipes._base.arguments import unique_owner
-from recipes._base.lifecycle import ClosedError, first_of
-from recipes._base.loggers import get_logger
-from recipes._base.problem import Problem
 from recipes._core.leases.record_writer import RecordWriter
 from recipes._core.leases.session_source import ExclusiveSessionSource
+from recipes._runtime.arguments import unique_owner
+from recipes._runtime.event_loops.cross_thread import post_unless_closed
+from recipes._runtime.lifecycle import ClosedError, first_of
+from recipes._runtime.loggers import get_logger
+from recipes._runtime.problem import Problem
 from recipes.client.cancellation import past_deadline
 from recipes.client.client import Client
-from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.lease_clock import now
 from recipes.client.session import Session
 from recipes.errors import ClientError

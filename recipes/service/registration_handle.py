@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 
-from recipes._base.arguments import as_tuple
-from recipes._base.lifecycle import Done
+from recipes._runtime.arguments import as_tuple
+from recipes._runtime.lifecycle import Done
 from recipes.service.registration import Announcer
 
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 from contextvars import Context
 
-from recipes._base.callables import run_in_background
-from recipes._base.lifecycle import start_detached
-from recipes._base.loggers import get_logger
+from recipes._runtime.callables import run_in_background
+from recipes._runtime.lifecycle import start_detached
+from recipes._runtime.loggers import get_logger
 from recipes.service.process.application_server import is_reloader_parent
 from recipes.service.runtime import Runtime
 

@@ -8,8 +8,8 @@ import math
 import sys
 from collections.abc import Sequence
 
-from recipes._base.kvctl_command import kvctl_command
-from recipes._base.loggers import get_logger
+from recipes._runtime.kvctl_command import kvctl_command
+from recipes._runtime.loggers import get_logger
 from recipes.service.handlers.declaration_record import Declaration, Declarations
 from recipes.service.handlers.workload import Workload
 from recipes.service.process.application_server import (

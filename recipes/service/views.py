@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING
 
-from recipes._base.lazy_module import LazyModule
-from recipes.client.event_loops.background import background_loop
-from recipes.client.event_loops.cross_thread import run_blocking
-from recipes.client.event_loops.loop_bypass import running_loop
+from recipes._runtime.event_loops.background import background_loop
+from recipes._runtime.event_loops.cross_thread import run_blocking
+from recipes._runtime.event_loops.loop_bypass import running_loop
+from recipes._runtime.lazy_module import LazyModule
 from recipes.errors import ClientError
 from recipes.service.runtime import Runtime
 

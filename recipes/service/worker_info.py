@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import orjson
 
-from recipes._base.loggers import get_logger
+from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.service.keys import HANDLER_LISTS, PROCESSES, handler_list_key, split_process_key

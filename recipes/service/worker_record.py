@@ -19,12 +19,12 @@ import orjson
 
 from kvserver import __version__
 from kvserver.errors import Code
-from recipes._base.arguments import unique_owner
-from recipes._base.error_classification import LOGIN_FAILED_TEXT
-from recipes._base.kvctl_command import kvctl_command
-from recipes._base.loggers import get_logger
 from recipes._core.leases.record_writer import RecordWriter
 from recipes._core.leases.session_source import SessionSource
+from recipes._runtime.arguments import unique_owner
+from recipes._runtime.error_classification import LOGIN_FAILED_TEXT
+from recipes._runtime.kvctl_command import kvctl_command
+from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.session import Session
 from recipes.client.txn import Delete, Operation, Put, Txn, Version

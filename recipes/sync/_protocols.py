@@ -11,8 +11,8 @@ from typing import Any, Generic, TypeVar, cast
 from recipes._core.blocking.blocking_block import entering, leave
 from recipes._core.blocking.blocking_call import finish, run, start_task
 from recipes._core.blocking.with_statement import watched
-from recipes.client.event_loops.background import post
-from recipes.client.event_loops.forking import Origin
+from recipes._runtime.event_loops.background import post
+from recipes._runtime.event_loops.forking import Origin
 from recipes.sync._proxy import wrap
 
 T = TypeVar("T")

@@ -6,8 +6,8 @@ import asyncio
 from datetime import timedelta
 from typing import TYPE_CHECKING, NoReturn, TypeVar, cast
 
-from recipes._base.wrapper import Wrapper
 from recipes._core.blocking.blocking_call import run, wait_for_event
+from recipes._runtime.wrapper import Wrapper
 from recipes.client.client import Client
 from recipes.sync.proxy_registry import registry
 

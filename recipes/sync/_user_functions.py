@@ -15,10 +15,10 @@ from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Any, TypeVar
 
-from recipes._base.callables import Adapter, call_inline, check_plain, perform_blocking
 from recipes._core.blocking.blocking_call import call
 from recipes._core.blocking.threads import OnThread
-from recipes.client.event_loops.thread_pool import ThreadPool, callback_threads, handler_threads
+from recipes._runtime.callables import Adapter, call_inline, check_plain, perform_blocking
+from recipes._runtime.event_loops.thread_pool import ThreadPool, callback_threads, handler_threads
 from recipes.sync._proxy import wrap
 from recipes.sync.callbacks import SerialExecutor
 

@@ -2,8 +2,8 @@
 
 PROXIED = frozenset(
     [
-        "recipes._base.lifecycle.Openable",
-        "recipes._base.lifecycle.Reader",
+        "recipes._runtime.lifecycle.Openable",
+        "recipes._runtime.lifecycle.Reader",
         "recipes.client.auth.Auth",
         "recipes.client.client.Client",
         "recipes.client.cluster.Cluster",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from recipes._base.serialization import Storable, to_value
+from recipes._runtime.serialization import Storable, to_value
 from recipes.client.txn import Operation, Put, Txn
 
 

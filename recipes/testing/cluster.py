@@ -20,7 +20,7 @@ from pathlib import Path
 from types import TracebackType
 
 from kvserver.system.processes import child_options, set_paused, stop_process
-from recipes._base.temporary_stores import temporary_store
+from recipes._runtime.temporary_stores import temporary_store
 from recipes.client.client import Client
 from recipes.client.transport.tls import Tls
 from recipes.errors import ClientError

@@ -11,7 +11,7 @@ from collections.abc import Coroutine
 from typing import overload
 
 from kvserver.proto import rpc_pb2
-from recipes._base.wrapper import inner_of
+from recipes._runtime.wrapper import inner_of
 from recipes.client.client import Client
 from recipes.client.session import Session
 from recipes.client.session_internals import pause_keepalive, resume_keepalive

@@ -23,7 +23,7 @@ from os import PathLike
 from types import TracebackType
 from typing import Self, TypeVar
 
-from recipes._base.arguments import in_seconds
+from recipes._runtime.arguments import in_seconds
 from recipes.testing.proxy import close_server
 
 T = TypeVar("T")

@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from recipes._base.environment import PREFIXES
+from recipes._runtime.environment import PREFIXES
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.service.base import BaseService

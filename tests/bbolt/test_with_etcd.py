@@ -16,7 +16,7 @@ from kvserver.node.start.bootstrap import Identity
 from kvserver.node.start.data_dir import open_data_dir
 from kvserver.storage import OsFileSystem
 from recipes import Client
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 from tests.bbolt.stores import file_of
 from tests.bbolt.visible_state import (
     add_users,

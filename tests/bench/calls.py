@@ -27,7 +27,7 @@ from pydantic import BaseModel, field_validator
 
 import recipes
 from recipes import sync
-from recipes.client.event_loops.thread_pool import ThreadPool
+from recipes._runtime.event_loops.thread_pool import ThreadPool
 from recipes.client.transport.channel import Channel
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually

@@ -29,7 +29,7 @@ MEMORY_RATIO_MAX = 2.0
 # On Linux, the ru_maxrss of a child is at least that of its parent, so the child reads its own peak.
 MEASURED_KVCTL = """
 import os, sys
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 
 code = main(sys.argv[1:], sys.stdin.buffer, sys.stdout.buffer, sys.stderr.buffer, os.environ)
 with open("/proc/self/status") as status:

@@ -16,7 +16,7 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from recipes._base.instance import Instance
+from recipes._runtime.instance import Instance
 from recipes.formats import Native, SkyDns
 from recipes.sync import Client, Put
 from tests.recipes.tools.ctl.sidecar.daemons import Daemons, addresses

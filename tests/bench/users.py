@@ -8,7 +8,7 @@ import grpc
 
 from kvserver.proto import auth_pb2, rpc_pb2
 from recipes import sync
-from recipes._tools.inventory.service_grants import grants_for
+from recipes.ctl.inventory.service_grants import grants_for
 from recipes.service.recipe_use import RecipeUse
 
 PASSWORD = "a password of the bench"

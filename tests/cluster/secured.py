@@ -59,7 +59,7 @@ class SecuredCluster(Machines):
 
     def kvctl(self, *words: str) -> str:
         """Run a command as the administrator, and return its output."""
-        command = [sys.executable, "-m", "recipes._tools.ctl", f"--command-timeout={SECONDS_MAX}s", *words]
+        command = [sys.executable, "-m", "recipes.ctl", f"--command-timeout={SECONDS_MAX}s", *words]
         done = subprocess.run(command, env=os.environ | self.root_env, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
         return done.stdout

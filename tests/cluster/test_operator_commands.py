@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes._tools.console.options import Options
-from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.sync import Lock
 from tests.cluster.machines import JoiningProcess, Machines, context_of
 from tests.cluster.trials import kvctl, voters, wait_replaced

@@ -17,7 +17,7 @@ from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
 from kvserver.cluster.ca import Authorities, new_authorities
 from kvserver.cluster.pki import cert_renewer
 from kvserver.server import Server
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 from tests.bbolt.stores import file_of, store_of
 from tests.cluster.machines import JoiningProcess, Machines, kvserver
 from tests.support.waiting import SECONDS_MAX, eventually

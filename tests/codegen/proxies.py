@@ -41,7 +41,7 @@ STARTED_ON_CALLING_THREAD = {
     "Queue": {"put", "put_many"},
     "Topic": {"publish", "publish_many"},
 }
-"""By class, the methods that follow the rules of :mod:`recipes.client.event_loops.loop_bypass`."""
+"""By class, the methods that follow the rules of :mod:`recipes._runtime.event_loops.loop_bypass`."""
 
 RELEASING = frozenset({"ack", "close", "leave", "nack", "reject", "release", "resign", "revoke_lease"})
 """The names of methods that give up something held, and that must therefore start even after an interrupt."""
@@ -50,7 +50,7 @@ WAITING = frozenset({"leave"})
 """Those of them whose purpose is to wait for other processes. They are refused where the caller cannot wait."""
 
 SERIALIZERS = {
-    "Storable": ("recipes._base.serialization", "to_value"),
+    "Storable": ("recipes._runtime.serialization", "to_value"),
     "Sequence[Storable]": ("recipes.sync.serializing", "serialized_values"),
     "Sequence[Operation]": ("recipes.sync.serializing", "serialized_operations"),
 }

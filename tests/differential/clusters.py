@@ -23,8 +23,8 @@ from dataclasses import dataclass
 import grpc
 
 from kvserver.proto import rpc_pb2 as pb
-from recipes._tools.ctl.cli import main as kvctl
-from recipes._tools.ctl.core.usage import ETCDCTL_VERSION
+from recipes.ctl.cli import main as kvctl
+from recipes.ctl.core.usage import ETCDCTL_VERSION
 from tests.differential.harness import comparable_table, mask_measured, masked_log_line, text_of
 from tests.support.clusters import ClusterProcesses, MemberProcess
 from tests.support.etcd import etcdctl_environment, newest

@@ -19,7 +19,7 @@ import pytest
 from pydantic import BaseModel, SecretStr, create_model
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 from recipes.sync import Client, HotConfig
 from recipes.testing import EmbeddedNode
 from tests.docs.guides.reader import sections, text_of

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from recipes._base.environment import variables_of
-from recipes._tools.ctl.tree import build
+from recipes._runtime.environment import variables_of
 from recipes.client.transport.environment import config_of
+from recipes.ctl.tree import build
 from tests.docs.pages import ROOT
 
 VARIABLE = re.compile(r"\bKVCTL_[A-Z_]*[A-Z]\b")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.system.embedded_files import IDLE_VARIABLE
-from recipes._base.embedded import launch
+from recipes.client.embedded import launch
 from tests.platforms import macos
 from tests.support.embedded import end_servers
 

@@ -14,13 +14,13 @@ import pytest
 
 from kvserver.system.embedded_files import EmbeddedFiles
 from recipes import Client, ClientError, Service, sync
-from recipes._base.embedded.sockets import connect
-from recipes._tools.console.options import Options
-from recipes._tools.console.server import Console
-from recipes._tools.ctl.cli import main
-from recipes._tools.inventory.alerts.connection import ClusterAccess
-from recipes._tools.inventory.alerts.monitor import Monitor
+from recipes.client.embedded.sockets import connect
 from recipes.client.server_clock import clock_of
+from recipes.ctl.cli import main
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.inventory.alerts.monitor import Monitor
 from tests.recipes.tools.console.form_client import FormClient
 from tests.support.embedded import end_servers, log_of, server_pid, start_count
 from tests.support.platforms import needs_file_modes
@@ -127,7 +127,7 @@ async def test_console_monitor_reads_the_version_of_an_embedded_server(shared: P
 
 @pytest.mark.asyncio
 async def test_console_overview_describes_an_embedded_store(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes._tools.inventory.alerts.monitor.RESPONSE_SECONDS_MAX", 60)
+    monkeypatch.setattr("recipes.ctl.inventory.alerts.monitor.RESPONSE_SECONDS_MAX", 60)
     async with Console(ClusterAccess((f"embedded:{shared}",), timeout=60), Options(port=0)) as console:
         browser = FormClient(console.url)
         await browser.get("/")

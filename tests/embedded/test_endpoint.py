@@ -14,7 +14,7 @@ import pytest
 
 from kvserver.web.listener import Listener
 from recipes import Client, Service
-from recipes._base.environment import member_endpoints, split_endpoints
+from recipes._runtime.environment import member_endpoints, split_endpoints
 from tests.support.platforms import not_on_windows
 from tests.support.waiting import eventually
 

@@ -108,7 +108,7 @@ def test_client_restarts_a_killed_embedded_server_under_gevent(data_dir: Path) -
 def test_user_that_leaves_in_an_exit_hook_closes_its_lock_file(data_dir: Path) -> None:
     program = """
 import sys, weakref
-from recipes._base.embedded.user import EmbeddedUser
+from recipes.client.embedded.user import EmbeddedUser
 
 user = EmbeddedUser(sys.argv[1], print)
 user._enter()

@@ -14,10 +14,10 @@ import pytest
 from kvserver.storage import OsFileSystem
 from kvserver.system.embedded_files import EmbeddedFiles
 from kvserver.system.file_lock import try_lock
-from recipes._base.embedded import launch, user
-from recipes._base.embedded.launch import _interpreter
-from recipes._base.embedded.user import EmbeddedUser, StartError
-from recipes._tools.ctl.cli import main
+from recipes.client.embedded import launch, user
+from recipes.client.embedded.launch import _interpreter
+from recipes.client.embedded.user import EmbeddedUser, StartError
+from recipes.ctl.cli import main
 from recipes.errors import ClientError, UnavailableError, is_transient
 from recipes.sync import Client, Lock, Service
 from tests.support.embedded import end_servers, kill_server, start_count
@@ -131,7 +131,7 @@ def test_embedded_server_startup_reports_why_its_python_process_died(
     python = tmp_path / "python"
     python.write_text(f"#!/bin/sh\n{script}\n")
     python.chmod(0o755)
-    program = "import sys; from recipes._tools.ctl.cli import main; sys.executable = sys.argv.pop(1); main()"
+    program = "import sys; from recipes.ctl.cli import main; sys.executable = sys.argv.pop(1); main()"
     command = [sys.executable, "-c", program, python, f"--endpoints=embedded:{data_dir}", "--command-timeout=60s"]
     assert cause in subprocess.run([*command, "get", "key"], capture_output=True, text=True).stderr
 

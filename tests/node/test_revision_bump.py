@@ -24,8 +24,8 @@ from kvserver.mvcc.store import Store
 from kvserver.node.start.revision_bump import bump_revision, clock_revision
 from kvserver.server import Server
 from recipes import Client
-from recipes._tools.ctl.cli import main
-from recipes._tools.inventory.space import space_report
+from recipes.ctl.cli import main
+from recipes.ctl.inventory.space import space_report
 from tests.bbolt.stores import file_of, read_back, store_of
 from tests.cluster.machines import Machines, kvserver
 from tests.support.processes import free_port

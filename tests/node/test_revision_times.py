@@ -19,7 +19,7 @@ from kvserver.node.service import outcome
 from kvserver.proto.times_pb2 import LocateRequest, LocateResponse
 from kvserver.server import Server
 from recipes import Client
-from recipes._tools.operations.undelete.revision_times import sighting_at, sighting_of_any, times_of
+from recipes.ctl.operations.undelete.revision_times import sighting_at, sighting_of_any, times_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 

@@ -18,8 +18,8 @@ import pytest
 import kvserver
 import recipes
 from kvserver.system.processes import child_options, set_paused, stop_process, terminate
-from recipes._tools.ctl.cli import EXIT_BY_SIGPIPE
-from recipes._tools.ctl.process.system import through_shell
+from recipes.ctl.cli import EXIT_BY_SIGPIPE
+from recipes.ctl.process.system import through_shell
 from recipes.sync import Client
 from recipes.testing import EmbeddedCluster, EmbeddedNode
 from tests.platforms.pythons import ROOT

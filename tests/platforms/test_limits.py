@@ -18,7 +18,7 @@ from kvserver.errors import StartupError
 from kvserver.server import Server
 from kvserver.storage import OsFileSystem
 from kvserver.system.runtime import platform_notices
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 from recipes.sync import Client
 from recipes.testing import EmbeddedNode
 from tests.support.platforms import WINDOWS

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 import billiard
 
-from recipes.client.event_loops import forking
+from recipes._runtime.event_loops import forking
 from recipes.config.reading.watched_key import WatchedKey
 from recipes.sync import Cache, Client, Group, HotConfig, Registry
 from tests.support.waiting import until

@@ -26,7 +26,7 @@ from recipes import (
     Session,
     SessionLostError,
 )
-from recipes.client.event_loops import background_cleanup
+from recipes._runtime.event_loops import background_cleanup
 from recipes.locks.fencing import Held
 from recipes.testing import EmbeddedCluster, EmbeddedNode, drop_connection
 from tests.recipes.exclusion_checker import MAKERS, ExclusionChecker, checking

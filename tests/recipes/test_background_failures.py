@@ -10,10 +10,10 @@ import pytest
 
 import recipes
 from kvserver.errors import Code
-from recipes._base.lifecycle import ClosedError, start_detached
 from recipes._core import rejected_watch
 from recipes._core.leases import leased_key
-from recipes.client.event_loops.background_cleanup import BackgroundTasks
+from recipes._runtime.event_loops.background_cleanup import BackgroundTasks
+from recipes._runtime.lifecycle import ClosedError, start_detached
 from recipes.client.transport.channel import Channel
 from recipes.config.reloader import Reloader
 from recipes.discovery.registration import Registration

@@ -9,7 +9,7 @@ import pytest
 
 from recipes import sync
 from recipes._core.blocking import with_statement
-from recipes.client.event_loops import uwsgi_master
+from recipes._runtime.event_loops import uwsgi_master
 from tests.recipes.integrations.backends import Backend
 from tests.recipes.integrations.conftest import register
 

@@ -25,7 +25,7 @@ def test_recipe_key_prefix_literals_appear_only_in_key_layout_modules() -> None:
     found = set()
     for path in PACKAGE.rglob("*.py"):
         name = path.relative_to(PACKAGE).as_posix()
-        if path.name == "keys.py" and not name.startswith("_tools/console/"):
+        if path.name == "keys.py" and not name.startswith("ctl/console/"):
             continue
         if (
             name == "client/transport/permission_advice.py"

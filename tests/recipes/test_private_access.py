@@ -50,9 +50,10 @@ FOREIGN = {
 
 
 def package_of(path: str) -> str:
-    """Return the package of a file. Each tool counts as one, and so does routing."""
+    """Return the package of a file. The console, its back end and routing are separate from their parents."""
     parts = path.split("/")
-    return parts[1] if path.startswith(("_tools/", "discovery/routing/")) else parts[0]
+    separate = ("ctl/console/", "ctl/inventory/", "ctl/operations/", "discovery/routing/")
+    return parts[1] if path.startswith(separate) else parts[0]
 
 
 def is_own(access: ast.Attribute) -> bool:
@@ -112,15 +113,15 @@ def test_no_package_accesses_unlisted_private_attributes_of_another() -> None:
 @pytest.mark.parametrize(
     ("path", "source", "is_reported"),
     [
-        ("_tools/ctl/show.py", "queue._store", True),
-        ("_tools/ctl/show.py", "queue._hook()", True),
+        ("ctl/show.py", "queue._store", True),
+        ("ctl/show.py", "queue._hook()", True),
         ("discovery/routing/resolver.py", "self._core = client._core", False),
         ("discovery/routing/resolver.py", "client._core = None", True),
         ("service/task.py", "queue._store", False),
         ("service/task.py", "queue._store = None", True),
         ("service/task.py", "queue._store._hook()", True),
         ("jobs/work.py", "queue._store", False),
-        ("_tools/ctl/show.py", "sys._getframe()", False),
+        ("ctl/show.py", "sys._getframe()", False),
     ],
 )
 def test_private_attribute_lint_reports_only_access_across_packages(path: str, source: str, is_reported: bool) -> None:

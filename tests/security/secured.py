@@ -9,7 +9,7 @@ from typing import Any
 
 from kvserver.config import Config
 from kvserver.server import Server
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 from tests.support.certificates import Pair
 
 

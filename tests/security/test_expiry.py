@@ -12,9 +12,9 @@ from kvserver.security.credentials import Credentials
 from kvserver.security.expiry import DAY_SECONDS, DAYS_LEFT_METRIC, first_expiry
 from kvserver.security.expiry_watch import ExpiryWatch
 from kvserver.security.settings import TlsSettings
-from recipes._tools.inventory.alerts.cluster_alerts import alerts
-from recipes._tools.inventory.alerts.connection import ClusterAccess
-from recipes._tools.inventory.alerts.monitor import Monitor
+from recipes.ctl.inventory.alerts.cluster_alerts import alerts
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.inventory.alerts.monitor import Monitor
 from tests.security.secured import kvctl, node
 from tests.support.certificates import Pair, TestAuthority, bare_certificate
 from tests.support.etcd import GenuineEtcd, newest

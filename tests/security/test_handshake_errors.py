@@ -14,7 +14,7 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, Tls
-from recipes._tools.ctl.core import settings, transport
+from recipes.ctl.core import settings, transport
 from tests.recipes.timeouts import why_unavailable
 from tests.security.secured import kvctl, node
 from tests.support.certificates import Pair, bare_certificate

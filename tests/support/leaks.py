@@ -19,8 +19,8 @@ from weakref import WeakSet
 
 import pytest
 
+from recipes._runtime.event_loops import background, forking, thread_pool
 from recipes.client.core import Core
-from recipes.client.event_loops import background, forking, thread_pool
 from recipes.integrations._outbox.background import BackgroundWork
 from tests.support import registries
 from tests.support.waiting import SECONDS_MAX, until

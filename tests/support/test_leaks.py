@@ -32,8 +32,8 @@ NOTHING_RUNS = """
 
 LEFTOVERS = """
     import asyncio, threading
-    from recipes.client.event_loops.background import background_loop
-    from recipes.client.event_loops.thread_pool import handler_threads
+    from recipes._runtime.event_loops.background import background_loop
+    from recipes._runtime.event_loops.thread_pool import handler_threads
     from tests.support import waiting
 
     never = asyncio.Event()
@@ -56,9 +56,9 @@ LEFTOVERS = """
 
 REGISTRY_ENTRIES = """
     import pytest
-    from recipes._base import instruments
+    from recipes._runtime import instruments
     from recipes._core.handlers.crash_isolation import Suspicion, process_isolation
-    from recipes.client.event_loops.rights import add_right
+    from recipes._runtime.event_loops.rights import add_right
     from tests.support import waiting
 
     waiting.SECONDS_MAX = 0

@@ -14,9 +14,9 @@ import pytest
 from kvserver.limits import INPUT_FILE_BYTES_MAX, INPUT_LINE_BYTES_MAX
 from kvserver.system.bounded_input import InputTooLargeError, read_file, read_line, read_stream
 from kvserver.system.input_files import bounded_path
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.core.transport import REQUEST_BYTES_MAX
 from recipes.config.store import DOCUMENT_BYTES_MAX
+from recipes.ctl.cli import main
+from recipes.ctl.core.transport import REQUEST_BYTES_MAX
 from recipes.pubsub.topic import MESSAGE_BYTES_MAX
 from recipes.testing import EmbeddedNode
 from tests.support.certificates import TestAuthority

@@ -27,9 +27,9 @@ from kvserver.system import lookups
 from kvserver.system.dialing import resolve
 from kvserver.system.lookups import LookupTimeoutError, look_up
 from recipes import Client
-from recipes._tools.ctl.core import transport
-from recipes._tools.ctl.sidecar.resolver import HostResolver
 from recipes.client.transport.endpoints import parse_endpoints
+from recipes.ctl.core import transport
+from recipes.ctl.sidecar.resolver import HostResolver
 from recipes.discovery import own_address
 from recipes.discovery.network_check import NetworkCheck
 from recipes.errors import UnavailableError

@@ -12,11 +12,11 @@ import pytest
 
 from kvserver.system.tcp import KEEPALIVE_SECONDS, configure_tcp
 from recipes import sync
-from recipes._tools.console.options import Options
-from recipes._tools.console.server import Console
-from recipes._tools.ctl.core import transport
-from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes.client.transport.direct_connection import BUSY_CALLS
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.server import Console
+from recipes.ctl.core import transport
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.testing import EmbeddedCluster, EmbeddedNode
 from tests.support.waiting import eventually, until
 

@@ -12,8 +12,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Set
 
 from kvserver.proto.rpc_pb2 import Compare, RangeRequest, TxnRequest
-from recipes._base.lifecycle import first_of, start_detached
 from recipes._core.wait_until import wait_until
+from recipes._runtime.lifecycle import first_of, start_detached
 from recipes.client.client import Client
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Attempts, Session

@@ -10,8 +10,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from recipes._base.lifecycle import first_of
 from recipes._core.leases.session_source import SessionSource
+from recipes._runtime.lifecycle import first_of
 from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.client.session import Session

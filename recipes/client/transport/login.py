@@ -8,8 +8,8 @@ from collections.abc import Callable
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.wire.client import GrpcConnection, GrpcError
-from recipes._base.error_classification import AUTH_DISABLED_TEXT, is_definite_failure, needs_failover
-from recipes._base.lifecycle import mark_retrieved, result_of, start_detached
+from recipes._runtime.error_classification import AUTH_DISABLED_TEXT, is_definite_failure, needs_failover
+from recipes._runtime.lifecycle import mark_retrieved, result_of, start_detached
 from recipes.client.transport.settings import ChannelConfig
 from recipes.errors import client_error, protocol_code
 

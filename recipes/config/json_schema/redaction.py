@@ -26,7 +26,7 @@ from functools import reduce
 
 import yaml
 
-from recipes._base.url_passwords import hide_url_passwords, url_passwords
+from recipes._runtime.url_passwords import hide_url_passwords, url_passwords
 from recipes.client.types import Json
 from recipes.config.documents.document import (
     HIDDEN,

@@ -22,7 +22,7 @@ from uuid import UUID
 
 import pydantic
 
-from recipes._base.serialization import parts_of
+from recipes._runtime.serialization import parts_of
 
 _DEPTH_MAX = 6
 """Deeper values are left out, because a model may refer back to the one that contains it."""

@@ -23,7 +23,7 @@ from collections.abc import Hashable, Mapping
 from enum import Enum, auto
 from typing import TypeVar
 
-from recipes._base.serialization import parts_of
+from recipes._runtime.serialization import parts_of
 
 Key = TypeVar("Key", int, str)
 

@@ -25,7 +25,7 @@ import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Generic, NamedTuple, TypeAlias
 
-from recipes.client.event_loops.background import call_user_code
+from recipes._runtime.event_loops.background import call_user_code
 from recipes.config.model.binding import Model
 from recipes.config.reading.loader import Candidate, Invalid, LoadedConfig, Loader
 from recipes.errors import ConfigInvalidError

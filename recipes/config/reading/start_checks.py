@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvserver.errors import Code
-from recipes._base.kvctl_command import kvctl_command
+from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.txn import Get, Put, Version
 from recipes.config.keys import HISTORY, last_good_key, readers_prefix
 from recipes.config.reading.layer import Layer, Stored

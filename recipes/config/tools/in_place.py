@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import yaml
 
-from recipes._base.alignment import differences
+from recipes._runtime.alignment import differences
 from recipes.client.types import Json
 from recipes.config.documents.document import DocumentFormat, Path, read_document, write_document
 from recipes.config.documents.syntax import Dumper

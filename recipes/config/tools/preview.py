@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from recipes._base.lifecycle import concurrently
 from recipes._core.mirror.file_cache import Snapshot
+from recipes._runtime.lifecycle import concurrently
 from recipes.config.documents.document import Raw
 from recipes.config.hot_config import HotConfig
 from recipes.config.reading.layer import Layer, Stored

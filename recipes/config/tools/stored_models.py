@@ -6,8 +6,8 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from kvserver.system.textfile import readable
+from recipes._runtime.event_loops.background import call_user_code
 from recipes.client.client import Client
-from recipes.client.event_loops.background import call_user_code
 from recipes.client.txn import Get
 from recipes.client.types import Json
 from recipes.config.documents.document import Path, Raw, read_document

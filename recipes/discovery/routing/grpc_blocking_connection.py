@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from recipes._base.callables import call_listener
+from recipes._runtime.callables import call_listener
 from recipes.client.lease_clock import now
 from recipes.discovery.routing.extras import requires_extra
 from recipes.discovery.routing.grpc_call import Destination

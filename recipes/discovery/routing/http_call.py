@@ -20,7 +20,7 @@ from traceback import walk_tb
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from recipes._base.instance import Instance
+from recipes._runtime.instance import Instance
 from recipes.discovery.routing.failures import Failure, causes
 from recipes.discovery.routing.retry_policy import Attempts
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
+from recipes._runtime.event_loops.forking import keep, notice_fork, register_after_fork
 
 T = TypeVar("T")
 

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from recipes._base.callables import run_in_background
 from recipes._core.loop_monitor import LoopMonitor
-from recipes.client.event_loops.background import background_loop
-from recipes.client.event_loops.cross_thread import post_unless_closed
-from recipes.client.event_loops.forking import keep, register_after_fork
-from recipes.client.event_loops.loop_bypass import running_loop
+from recipes._runtime.callables import run_in_background
+from recipes._runtime.event_loops.background import background_loop
+from recipes._runtime.event_loops.cross_thread import post_unless_closed
+from recipes._runtime.event_loops.forking import keep, register_after_fork
+from recipes._runtime.event_loops.loop_bypass import running_loop
 from recipes.integrations._outbox.tables import Database
 from recipes.service.runtime import Runtime
 

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from recipes._base.loggers import get_logger
+from recipes._runtime.loggers import get_logger
 from recipes.client.lease_clock import SessionState, now
 from recipes.errors import ClientError
 from recipes.integrations._outbox.keys import OutboxKeys

@@ -15,11 +15,11 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from recipes._base.instruments import forget_outbox, report_outbox
-from recipes._base.kvctl_command import kvctl_command
-from recipes._base.loggers import get_logger
 from recipes._core.metadata import now_ms
 from recipes._core.problems import ProblemReporter
+from recipes._runtime.instruments import forget_outbox, report_outbox
+from recipes._runtime.kvctl_command import kvctl_command
+from recipes._runtime.loggers import get_logger
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError
 from recipes.integrations._outbox.key_choice import KeyChoice

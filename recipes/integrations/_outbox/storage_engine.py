@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from recipes._base.loggers import get_logger
+from recipes._runtime.loggers import get_logger
 
 logger = get_logger("recipes.outbox")
 

@@ -11,7 +11,7 @@ from django.apps import apps
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from recipes._base.arguments import duration
+from recipes._runtime.arguments import duration
 from recipes.integrations._outbox.rows import Envelope, job_row
 from recipes.integrations.django.outbox._outbox import Outbox, has_commit_hooks
 from recipes.integrations.django.outbox._tables import APP_NAME

@@ -19,12 +19,12 @@ from functools import partial
 
 from sqlalchemy import Engine
 
-from recipes._base.callables import check_plain, function_name
-from recipes._base.failures import error_text
-from recipes._base.lifecycle import first_of
-from recipes._base.loggers import get_logger
-from recipes.client.event_loops.cross_thread import post_unless_closed
-from recipes.client.event_loops.forking import Origin, register_after_fork
+from recipes._runtime.callables import check_plain, function_name
+from recipes._runtime.event_loops.cross_thread import post_unless_closed
+from recipes._runtime.event_loops.forking import Origin, register_after_fork
+from recipes._runtime.failures import error_text
+from recipes._runtime.lifecycle import first_of
+from recipes._runtime.loggers import get_logger
 from recipes.integrations._outbox.tables import NoEngineError
 from recipes.integrations.sqlalchemy._pools import replace_inherited_pool
 

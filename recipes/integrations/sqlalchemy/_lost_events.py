@@ -22,7 +22,7 @@ from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import AsyncSession, async_session
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
-from recipes._base.loggers import get_logger
+from recipes._runtime.loggers import get_logger
 from recipes.integrations._outbox.rows import Envelope, Row
 from recipes.integrations.sqlalchemy._flushes import binds_of
 

@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Dialect, Engine, Pool, QueuePool
 
-from recipes.client.event_loops.forking import after_fork_in_child, keep
+from recipes._runtime.event_loops.forking import after_fork_in_child, keep
 
 _IS_IN_MEMORY = "recipes_is_in_memory"
 

@@ -15,7 +15,7 @@ from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, SessionTransaction
 
-from recipes._base.loggers import get_logger
+from recipes._runtime.loggers import get_logger
 from recipes.integrations.sqlalchemy._engines import Binding, address_of
 from recipes.integrations.sqlalchemy._flushes import Bind, as_in_flush, binds_of, changed_binds, note_changes
 

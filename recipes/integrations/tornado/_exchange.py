@@ -26,9 +26,9 @@ from tornado.netutil import Resolver
 from tornado.simple_httpclient import SimpleAsyncHTTPClient, _HTTPConnection
 from tornado.tcpclient import TCPClient
 
-from recipes._base.failures import is_interruption
-from recipes._base.instruments import tracer
 from recipes._core.telemetry import inject_context
+from recipes._runtime.failures import is_interruption
+from recipes._runtime.instruments import tracer
 from recipes.discovery.routing.failures import Failure
 from recipes.discovery.routing.http_call import PROXY_CREDENTIALS_HEADER, Target
 

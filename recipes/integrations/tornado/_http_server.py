@@ -13,7 +13,7 @@ from tornado.httputil import HTTPConnection, HTTPHeaders, HTTPMessageDelegate, R
 from tornado.web import RequestHandler
 from tornado.websocket import WebSocketHandler
 
-from recipes._base.lifecycle import first_of
+from recipes._runtime.lifecycle import first_of
 
 IDLE_SECONDS = 1.0
 """How long an idle connection stays open after the port has closed, because a request may be on its way."""

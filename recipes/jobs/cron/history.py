@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from recipes._base.arguments import plain_name
 from recipes._core.deletion import delete_unless_in_use
+from recipes._runtime.arguments import plain_name
 from recipes.client.client import Client
 from recipes.client.txn import Delete
 from recipes.client.types import RangeResult

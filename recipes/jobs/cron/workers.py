@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Literal, Self, TypeAlias
 
-from recipes._base.lifecycle import first_of, start_detached
 from recipes._core.handlers.crash_isolation import Suspicion
 from recipes._core.handlers.handler_runner import Runner
 from recipes._core.handlers.host import Host
 from recipes._core.problems import ProblemReporter
+from recipes._runtime.lifecycle import first_of, start_detached
 from recipes.jobs.cron.active_runs import Run
 from recipes.jobs.cron.job_declaration import ITERATORS
 from recipes.jobs.cron.worker_list import ON_DUTY, WorkerList

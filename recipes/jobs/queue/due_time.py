@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from recipes._base.time_zones import with_standard_zone
+from recipes._runtime.time_zones import with_standard_zone
 from recipes.client.server_clock import servers_now
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX
 from recipes.jobs.queue.store import QueueStore

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from contextvars import Context
 
 from recipes._core.handlers.dispatcher import Lane
+from recipes._runtime.event_loops.background import lease_loop
+from recipes._runtime.event_loops.cross_thread import post_unless_closed
 from recipes.client.client import Client
-from recipes.client.event_loops.background import lease_loop
-from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.lease_clock import now
 from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.jobs.queue.claim_txn import ClaimTxn

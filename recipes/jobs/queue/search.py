@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from recipes._base.enum_names import plain_text
+from recipes._runtime.enum_names import plain_text
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue

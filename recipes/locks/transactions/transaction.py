@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from kvserver.errors import Code
-from recipes._base.lifecycle import ClosedError, start_detached
-from recipes._base.loggers import get_logger
+from recipes._runtime.event_loops.forking import after_fork_in_child
+from recipes._runtime.lifecycle import ClosedError, start_detached
+from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
-from recipes.client.event_loops.forking import after_fork_in_child
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.types import KeyValue

@@ -10,8 +10,8 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from recipes._base.arguments import plain_name
-from recipes._base.kvctl_command import kvctl_command
+from recipes._runtime.arguments import plain_name
+from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Txn
 from recipes.client.types import KeyValue

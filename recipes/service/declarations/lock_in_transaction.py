@@ -16,10 +16,10 @@ from types import TracebackType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from recipes._base.callables import run_in_background
-from recipes._base.django_connections import sync_caller_executor
-from recipes.client.event_loops.background import background_loop
-from recipes.client.event_loops.cross_thread import RemoteCall, post_unless_closed
+from recipes._runtime.callables import run_in_background
+from recipes._runtime.django_connections import sync_caller_executor
+from recipes._runtime.event_loops.background import background_loop
+from recipes._runtime.event_loops.cross_thread import RemoteCall, post_unless_closed
 from recipes.client.session import LostEvent
 from recipes.locks.acquirable import Acquirable
 from recipes.locks.executor_calls import IsRunning, all_returned, may_abandon_calls, running_calls

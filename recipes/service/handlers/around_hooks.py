@@ -23,8 +23,8 @@ from contextlib import (
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-from recipes._base.callables import function_name
 from recipes._core.function_monitor import FunctionMonitor
+from recipes._runtime.callables import function_name
 from recipes.client.client import Client
 from recipes.service.handlers.declaration_site import DeclarationSite
 from recipes.service.handlers.handler_signature import HandlerSignature

@@ -7,7 +7,7 @@ import concurrent.futures
 import inspect
 from typing import Any, TypeAlias, TypeGuard
 
-from recipes._base.callables import deferred_kind
+from recipes._runtime.callables import deferred_kind
 from recipes.service.handlers.declaration_record import layers_of
 
 AnyFuture: TypeAlias = asyncio.Future[Any] | concurrent.futures.Future[Any]

@@ -22,7 +22,7 @@ from typing import (
     get_type_hints,
 )
 
-from recipes._base.callables import check_function, is_decorated_with
+from recipes._runtime.callables import check_function, is_decorated_with
 from recipes.client.txn import Compare
 from recipes.service.handlers.annotation_origin import library_name
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from recipes._base.arguments import Undeclared, whole_number
+from recipes._runtime.arguments import Undeclared, whole_number
 from recipes.service.handlers.declaration_record import DEFAULT_POOL, Declaration
 
 TASK_CONCURRENCY: int = Undeclared(1)

@@ -17,7 +17,7 @@ from contextlib import suppress
 from contextvars import Context
 from types import FrameType
 
-from recipes.client.event_loops.concurrency import is_gevent_patched
+from recipes._runtime.event_loops.concurrency import is_gevent_patched
 
 STOP_SIGNALS = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGBREAK") if hasattr(signal, name))
 
@@ -136,7 +136,7 @@ class Interception:
     def resend(self) -> None:
         """Make the main thread run this handler again. Safe on any thread."""
         if is_gevent_patched():  # a thread's ident is that of a greenlet, and the handler must not run in a callback
-            from recipes.client.event_loops.gevent_loops import spawn
+            from recipes._runtime.event_loops.gevent_loops import spawn
 
             spawn(signal.raise_signal, self.number)
         elif hasattr(signal, "pthread_kill"):  # interrupts the system call in which the main thread may be blocked

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.handlers.dispatcher import Lane
+from recipes._runtime.loggers import for_recipe, get_logger
 from recipes.client.lease_clock import now
 
 logger = for_recipe(get_logger(__name__), "jobs")

@@ -12,8 +12,8 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from recipes._base.kvctl_command import kvctl_command
-from recipes._base.loggers import for_recipe, get_logger
+from recipes._runtime.kvctl_command import kvctl_command
+from recipes._runtime.loggers import for_recipe, get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes.client import session as source
-from recipes.sync._base.lifecycle import Openable
+from recipes.sync._runtime.lifecycle import Openable
 from recipes.sync.bridge import Event, UndoableCall, as_listener, call, finish, inner_client
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes.client import watcher as source
-from recipes.sync._base.lifecycle import Reader
+from recipes.sync._runtime.lifecycle import Reader
 from recipes.sync.bridge import advance, call, entering, run
 
 if TYPE_CHECKING:

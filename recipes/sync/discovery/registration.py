@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.discovery import registration as source
 from recipes.discovery.health_check import CHECK_FAILURES
-from recipes.sync._base.lifecycle import Openable
+from recipes.sync._runtime.lifecycle import Openable
 from recipes.sync.bridge import UndoableCall, as_handler, call, finish, inner_client, run
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
     from typing import Self
 
-    from recipes._base.instance import Instance, Status
+    from recipes._runtime.instance import Instance, Status
     from recipes.discovery.registration import RegistrationState
     from recipes.formats import Format
     from recipes.sync.client.client import Client

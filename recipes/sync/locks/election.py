@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from recipes._base.serialization import to_value
 from recipes._core.blocking.with_statement import watched
+from recipes._runtime.serialization import to_value
 from recipes.locks import election as source
 from recipes.sync.bridge import (
     BlockingProxy,
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
-    from recipes._base.serialization import Storable
+    from recipes._runtime.serialization import Storable
     from recipes.locks.election import Leader
     from recipes.locks.lock_loss import OnLost
     from recipes.sync.client.client import Client

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes.primitives import cache as source
-from recipes.sync._base.lifecycle import Openable, Reader
+from recipes.sync._runtime.lifecycle import Openable, Reader
 from recipes.sync.bridge import UndoableCall, advance, as_inline, call, finish, inner_client, run
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from recipes._base.serialization import to_value
+from recipes._runtime.serialization import to_value
 from recipes.primitives import stm as source
 from recipes.primitives.stm import T
 from recipes.sync.bridge import BlockingProxy, as_handler, call, inner_client, run
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import timedelta
 
-    from recipes._base.serialization import Storable
+    from recipes._runtime.serialization import Storable
     from recipes.client.types import LeaseLike
     from recipes.primitives.stm import Isolation
     from recipes.sync.client.client import Client

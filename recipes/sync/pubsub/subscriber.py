@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes.pubsub import subscriber as source
-from recipes.sync._base.lifecycle import Reader
+from recipes.sync._runtime.lifecycle import Reader
 from recipes.sync.bridge import Stream, advance, as_listener, call, entering, run
 
 if TYPE_CHECKING:

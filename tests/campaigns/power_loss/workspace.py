@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvserver.__main__ import main as kvserver
-from recipes._tools.ctl.cli import main as kvctl
+from recipes.ctl.cli import main as kvctl
 from tests.campaigns.power_loss.trace import stop_between_calls
 
 SECONDS_MAX = 60
@@ -25,7 +25,7 @@ _LAZY_MODULES = (
     "kvserver.cli",
     "kvserver.server",
     "kvserver.cluster.manager",
-    "recipes._tools.ctl.etcdctl.snapshot_files",
+    "recipes.ctl.etcdctl.snapshot_files",
 )
 
 

@@ -11,7 +11,7 @@ import select
 import signal
 import sys
 
-from recipes._tools.ctl.process.posix import _adopt_orphans, _process_table, changed_children
+from recipes.ctl.process.posix import _adopt_orphans, _process_table, changed_children
 
 POLL_SECONDS = 0.05
 RESET_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)

@@ -11,7 +11,7 @@ from sqlalchemy import Column, Integer, create_engine, select
 from sqlalchemy.orm import Session, defer, deferred, load_only, registry
 
 from recipes import sync
-from recipes._base import mapped_objects
+from recipes._runtime import mapped_objects
 from recipes.pubsub.arguments import to_payload
 
 sqlmodel = pytest.importorskip("sqlmodel")

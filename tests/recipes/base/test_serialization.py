@@ -13,7 +13,7 @@ import pytest
 from pydantic import VERSION, BaseModel, Field, RootModel, SecretStr, computed_field, create_model
 
 from recipes import STM, Client, ConfigStore, Topic, Transaction
-from recipes._base.serialization import parse_model, to_value
+from recipes._runtime.serialization import parse_model, to_value
 
 
 @dataclass
@@ -141,7 +141,8 @@ def test_distinguishable_union_members_round_trip_through_json() -> None:
 
 def test_importing_recipes_and_serializing_a_dict_does_not_import_pydantic() -> None:
     program = (
-        "import sys; from recipes import Cron, Lock, Queue, Topic; from recipes._base.serialization import to_value; "
+        "import sys; from recipes import Cron, Lock, Queue, Topic; "
+        "from recipes._runtime.serialization import to_value; "
         "to_value({'a': [1]}); sys.exit('pydantic_core' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

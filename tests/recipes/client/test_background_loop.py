@@ -15,9 +15,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.client.event_loops import background, forking
-from recipes.client.event_loops.cross_thread import RemoteCall, post_unless_closed, run_blocking
-from recipes.client.event_loops.loop_shutdown import close_with_loop
+from recipes._runtime.event_loops import background, forking
+from recipes._runtime.event_loops.cross_thread import RemoteCall, post_unless_closed, run_blocking
+from recipes._runtime.event_loops.loop_shutdown import close_with_loop
 from tests.recipes.client.scripted import script
 from tests.support.platforms import needs_fork
 

@@ -11,10 +11,10 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from kvserver.security.expiry import DAYS_LEFT_METRIC, WARNING_DAYS
-from recipes.client.transport.cert_expiry import days_left, read_metrics
 from recipes.client.transport.endpoints import Endpoint
 from recipes.client.transport.settings import SocketFile
 from recipes.client.transport.tls import Tls
+from recipes.ctl.inventory.cert_expiry import days_left, read_metrics
 from tests.support.certificates import TestAuthority
 from tests.support.processes import refusing_port
 

@@ -9,11 +9,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from recipes._runtime.event_loops import forking
+from recipes._runtime.event_loops.background_cleanup import BackgroundTasks
 from recipes.client import core as core_module
 from recipes.client.cancellation import closing, opening, past_deadline, wait_for_cleanup
 from recipes.client.core import Core
-from recipes.client.event_loops import forking
-from recipes.client.event_loops.background_cleanup import BackgroundTasks
 from recipes.client.lease_clock import LeaseClock, now
 from recipes.client.lease_reuse import SpareLeases
 from recipes.client.multi_loop import CorePerLoop, MultiLoopClient

@@ -13,9 +13,9 @@ from unittest.mock import Mock
 import pytest
 
 from recipes import Client, ClientError, Service, sync
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.core.transport import SocketConnection
-from recipes._tools.ctl.recovery.undelete import _connection_flags
+from recipes.ctl.cli import main
+from recipes.ctl.core.transport import SocketConnection
+from recipes.ctl.recovery.undelete import _connection_flags
 from recipes.testing import EmbeddedNode
 from tests.support.certificates import Pair, TestAuthority
 from tests.support.processes import NodeProcess, refusing_port

@@ -10,9 +10,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.client.event_loops import cross_thread
-from recipes.client.event_loops.background import background_loop
-from recipes.client.event_loops.cross_thread import run_blocking, run_on_loop
+from recipes._runtime.event_loops import cross_thread
+from recipes._runtime.event_loops.background import background_loop
+from recipes._runtime.event_loops.cross_thread import run_blocking, run_on_loop
 from tests.support.waiting import eventually
 
 

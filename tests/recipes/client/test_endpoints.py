@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client
-from recipes._base.environment import split_endpoints
+from recipes._runtime.environment import split_endpoints
 from recipes.client.transport.endpoints import Endpoint, parse_endpoints
 
 

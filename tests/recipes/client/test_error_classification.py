@@ -14,8 +14,8 @@ from kvserver.errors import Code
 from kvserver.wire.handlers import ServerStream, StreamHandler, StreamMethod
 from kvserver.wire.server import GrpcServer
 from recipes import Client, ClientError, OutcomeUnknownError, Session
-from recipes._tools.ctl.cli import main
 from recipes.client.transport.connection_pool import Pool
+from recipes.ctl.cli import main
 from tests.recipes.client.members import listen
 from tests.recipes.leases import revoke_unannounced
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from recipes import ForkedError
-from recipes.client.event_loops.forking import Origin, after_fork_hooks, register_after_fork
+from recipes._runtime.event_loops.forking import Origin, after_fork_hooks, register_after_fork
 from tests.support.platforms import needs_fork
 
 

@@ -11,7 +11,7 @@ import pytest
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.wire.client import GrpcError, UnaryFuture
-from recipes._base.error_classification import NO_LEADER_TEXT
+from recipes._runtime.error_classification import NO_LEADER_TEXT
 from recipes.client.transport import health_check
 from recipes.client.transport.health_check import OneEndpointCheck, ServerHealthCheck
 from recipes.client.transport.hold_down import HoldDown

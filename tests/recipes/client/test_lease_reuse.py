@@ -11,9 +11,9 @@ import pytest
 
 from recipes import Client, LeaseNotFoundError, Lock, SessionLostError
 from recipes._core.leases import leased_key
+from recipes._runtime.event_loops import background
+from recipes._runtime.event_loops.background import lease_loop
 from recipes.client import lease_reuse
-from recipes.client.event_loops import background
-from recipes.client.event_loops.background import lease_loop
 from recipes.testing import FaultProxy, expire_session, pause_session
 from tests.recipes.cancellation import CancelAt, Moment
 from tests.recipes.conftest import Connect

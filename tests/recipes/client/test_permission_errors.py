@@ -7,8 +7,8 @@ import io
 import pytest
 
 from kvserver.proto import rpc_pb2 as pb
-from recipes._tools.ctl.cli import main as kvctl
 from recipes.client.transport.permission_errors import missing_permission
+from recipes.ctl.cli import main as kvctl
 from recipes.errors import ClientError
 from recipes.sync import Client
 from tests.support.processes import NodeProcess

@@ -11,7 +11,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from recipes.client.event_loops.resilient_loop import RESTART_SECONDS, ResilientLoop
+from recipes._runtime.event_loops.resilient_loop import RESTART_SECONDS, ResilientLoop
 
 
 @pytest.fixture

@@ -19,8 +19,8 @@ from recipes import (
     UnavailableError,
     sync,
 )
+from recipes._runtime.event_loops import rights
 from recipes.client import lease_clock
-from recipes.client.event_loops import rights
 from recipes.client.session_internals import keep_key
 from recipes.testing import FaultProxy, drop_connection, expire_session, pause_session, resume_session
 from tests.recipes.cancellation import CancelAt, Moment, at_every_await

@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel
 
 from recipes import sync
-from recipes.client.event_loops import thread_pool
+from recipes._runtime.event_loops import thread_pool
 from tests.support.waiting import until
 
 SECONDS = 60

@@ -8,7 +8,7 @@ from unittest.mock import Mock, call
 
 import pytest
 
-from recipes.client.event_loops import uwsgi_master
+from recipes._runtime.event_loops import uwsgi_master
 from tests.support.platforms import needs_fork
 
 pytestmark = needs_fork

@@ -9,7 +9,7 @@ import pytest
 from pydantic import BaseModel
 
 from recipes import Client, HotConfig
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 from tests.recipes.tools.ctl.admin.test_admin import SECONDS, Kvctl
 
 

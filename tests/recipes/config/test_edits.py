@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, Field, create_model
 
 from recipes import ConfigInvalidError, sync
-from recipes._tools.ctl.cli import main
 from recipes.config.json_schema.bases import leaves
+from recipes.ctl.cli import main
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]

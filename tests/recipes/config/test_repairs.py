@@ -9,8 +9,8 @@ import pytest
 from pydantic import BaseModel, FilePath, SecretStr
 
 from recipes import Client, ConfigStore, HotConfig
-from recipes._tools.inventory.configurations import Configuration, locate
 from recipes.client.txn import Put
+from recipes.ctl.inventory.configurations import Configuration, locate
 from tests.recipes.config.commands import config
 from tests.recipes.tools.ctl.admin.test_admin import SECONDS, Kvctl
 from tests.recipes.tools.ctl.admin.test_config import schema_of

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from recipes import Client, sync
-from recipes.client.event_loops.thread_pool import callback_threads
+from recipes._runtime.event_loops.thread_pool import callback_threads
 from recipes.client.lease_clock import now
 from recipes.config.reading import stalled_reloads
 from recipes.config.reading.stalled_reloads import HUNG_SECONDS, StalledReloads

@@ -15,11 +15,11 @@ import pytest
 from pydantic import BaseModel, Field
 
 from recipes import Cache, Client, ConfigInvalidError, ConfigStore, Service
-from recipes._tools.inventory.permissions import permissions
 from recipes.config import reader_record
 from recipes.config.internals import readers_of
 from recipes.config.keys import readers_prefix
 from recipes.config.reporting.status import Progress, encode_record
+from recipes.ctl.inventory.permissions import permissions
 from tests.recipes.leases import revoke_unannounced
 from tests.recipes.tools.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 from tests.support.processes import NodeProcess

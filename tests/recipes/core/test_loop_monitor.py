@@ -8,8 +8,8 @@ import logging
 import pytest
 
 from recipes import Client, Problem, Service
-from recipes._base.lifecycle import ClosedError
 from recipes._core.loop_monitor import LoopMonitor
+from recipes._runtime.lifecycle import ClosedError
 from recipes.client.lease_clock import now
 from recipes.config.reader_record import _LayerRecord
 from recipes.config.reloader import Reloader

@@ -13,8 +13,8 @@ import pytest
 
 from kvserver.proto import kv_pb2
 from recipes import Client, ClientError
+from recipes._runtime.event_loops import forking
 from recipes.client.core import Core
-from recipes.client.event_loops import forking
 from recipes.client.lease_clock import now
 from recipes.client.transport.watch import Subscription, WatchSink
 from tests.support.waiting import eventually

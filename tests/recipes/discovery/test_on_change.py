@@ -10,7 +10,7 @@ import pytest
 
 import recipes
 from recipes import InstanceChange, sync
-from recipes._base.callables import check_callback
+from recipes._runtime.callables import check_callback
 from recipes.sync.bridge import as_handler, as_listener
 from tests.support.waiting import eventually, until
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, ForkedError, Instance, Registration, RegistrationState, Registry, Status
-from recipes.client.event_loops import forking
+from recipes._runtime.event_loops import forking
 from recipes.discovery import health_check
 from recipes.formats import Native
 from tests.recipes.discovery.interception import problems, round_trips, simulate_fork, tasks_in, warning_levels, watches

@@ -20,8 +20,8 @@ from recipes import (
     SessionState,
     Status,
 )
-from recipes._base.instance import Instance
 from recipes._core.mirror import prefix_mirror
+from recipes._runtime.instance import Instance
 from recipes.formats import FormatName, Native
 from recipes.testing import FaultProxy, compact, drop_connection, expire_session, pause_session
 from tests.recipes.conftest import Connect

@@ -10,8 +10,8 @@ import socketio
 from engineio.packet import Packet
 
 from recipes import Client
-from recipes.client.event_loops.background import background_loop
-from recipes.client.event_loops.cross_thread import run_on_loop
+from recipes._runtime.event_loops.background import background_loop
+from recipes._runtime.event_loops.cross_thread import run_on_loop
 from recipes.integrations.django.channels import ChannelLayer
 from recipes.integrations.socketio import AsyncManager
 from tests.support.waiting import SECONDS_MAX

@@ -14,9 +14,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from recipes import Client, Cron, Fire, OutcomeUnknownError, Put
-from recipes._tools.inventory.cron_jobs import runs
 from recipes.client import server_clock
 from recipes.client.session import Attempts
+from recipes.ctl.inventory.cron_jobs import runs
 from recipes.jobs.cron import cron as cron_module
 from recipes.jobs.cron.active_runs import ActiveRuns
 from recipes.jobs.cron.held_run import HeldRun

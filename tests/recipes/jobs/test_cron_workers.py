@@ -14,11 +14,11 @@ import pytest_asyncio
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, Cron, Fire, OutcomeUnknownError, Put
-from recipes._base.arguments import default_owner
 from recipes._core.handlers.attempt import Handler
 from recipes._core.handlers.dispatcher import Dispatcher
 from recipes._core.handlers.host import Host
 from recipes._core.leases.session_source import SharedSession
+from recipes._runtime.arguments import default_owner
 from recipes.errors import NO_SPACE_TEXT
 from recipes.jobs.cron import worker_list, workers
 from recipes.jobs.cron.cron import run_on_host

@@ -11,7 +11,7 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import ClientError, OutcomeUnknownError, QueueFullError
-from recipes._base.lifecycle import Condition
+from recipes._runtime.lifecycle import Condition
 from recipes.client.retry import Retry
 from recipes.errors import UnavailableError
 from recipes.jobs.schedules import enqueuer as enqueuer_module

@@ -19,7 +19,7 @@ from recipes import (
     Semaphore,
     SessionLostError,
 )
-from recipes._base.arguments import default_owner
+from recipes._runtime.arguments import default_owner
 from recipes.locks import acquirable
 from tests.recipes.locks.harness import TTL, Harness, before, denied, result
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import recipes
-from recipes._base.lifecycle import ClosedError
+from recipes._runtime.lifecycle import ClosedError
 from tests.support.waiting import eventually
 
 

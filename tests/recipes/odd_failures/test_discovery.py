@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from recipes import Ejection, Registry, VersionSplit
-from recipes._base.wrapper import Wrapper
+from recipes._runtime.wrapper import Wrapper
 from recipes.client.lease_clock import now
 from tests.recipes.odd_failures.faults import ERRORS, DeadlinePassed
 from tests.recipes.odd_failures.forms import plain_functions

@@ -12,8 +12,8 @@ import pytest_asyncio
 import socketio
 
 from recipes import Topic
-from recipes.client.event_loops.background import background_loop
-from recipes.client.event_loops.cross_thread import run_on_loop
+from recipes._runtime.event_loops.background import background_loop
+from recipes._runtime.event_loops.cross_thread import run_on_loop
 from recipes.integrations.socketio import AsyncManager, Manager
 from tests.recipes.fanout.sites import Group, Room, Site
 from tests.recipes.odd_failures.forms import ASYNC, ASYNC_WITH_DEF, native_functions, only

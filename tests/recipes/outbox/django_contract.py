@@ -445,7 +445,7 @@ def test_failed_delete_removes_a_demoted_primary_from_the_pool(monkeypatch):
 
 
 def test_stop_closes_the_connection_of_the_relay(svc, monkeypatch):
-    monkeypatch.setattr("recipes.client.event_loops.thread_pool.IDLE_SECONDS", 3600)
+    monkeypatch.setattr("recipes._runtime.event_loops.thread_pool.IDLE_SECONDS", 3600)
     monkeypatch.setattr("recipes.integrations._outbox.monitor.CHECK_SECONDS", 3600)
     count, used = OutboxTables.count, []
 

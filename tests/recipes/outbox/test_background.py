@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 import recipes
-from recipes.client.event_loops.background import background_loop
+from recipes._runtime.event_loops.background import background_loop
 from recipes.integrations._outbox.background import BackgroundWork
 from recipes.integrations._outbox.tables import Database
 from tests.support.waiting import eventually

@@ -110,7 +110,7 @@ def test_wiped_embedded_store_keeps_its_table_but_another_directory_is_refused(o
     finally:
         for one, name in ((shop, "data"), (other, "other")):
             one.close()
-            command = ["-m", "recipes._tools.ctl", f"--endpoints=embedded:{tmp_path / name}", "embedded", "stop"]
+            command = ["-m", "recipes.ctl", f"--endpoints=embedded:{tmp_path / name}", "embedded", "stop"]
             subprocess.run([sys.executable, *command], check=True, capture_output=True)
 
 
@@ -239,7 +239,7 @@ def test_store_of_a_test_leaves_no_record_for_the_next_test(open_shop, sqlite_ur
 async def test_child_process_recognises_the_store_of_a_test_and_its_proxy():
     def recognised(*endpoints: str) -> str:
         ports = [int(endpoint.rpartition(":")[2]) for endpoint in endpoints]
-        code = f"from recipes._base.temporary_stores import is_temporary; print(*map(is_temporary, {ports}))"
+        code = f"from recipes._runtime.temporary_stores import is_temporary; print(*map(is_temporary, {ports}))"
         return subprocess.check_output([sys.executable, "-c", code], text=True).strip()
 
     async with EmbeddedNode() as node, FaultProxy(node.endpoint) as proxy:

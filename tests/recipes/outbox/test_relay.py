@@ -275,7 +275,7 @@ def test_granted_role_relays_and_a_denied_topic_waits_for_its_grant(
     monkeypatch.setenv("KVCTL_USER", "shop:pw")
     shop = open_shop(sqlite_url, endpoints=cluster.endpoint, namespace="")
     shop.svc.topic("events")
-    monkeypatch.setattr("recipes._tools.ctl.sidecar.inspected_service.load_service", lambda *_, **__: shop.svc)
+    monkeypatch.setattr("recipes.ctl.sidecar.inspected_service.load_service", lambda *_, **__: shop.svc)
 
     def grant(flags: str) -> None:
         with monkeypatch.context() as patch:

@@ -15,7 +15,7 @@ from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import connection
 from recipes import Service
-from recipes.client.event_loops import thread_pool
+from recipes._runtime.event_loops import thread_pool
 
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "CONN_MAX_AGE": 600}})
 django.setup()

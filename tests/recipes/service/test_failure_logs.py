@@ -12,8 +12,8 @@ from functools import partial
 import pytest
 
 from recipes import Client, Leadership, Queue, Registry, Service, Topic, sync
-from recipes._base.callables import function_name
 from recipes._core.blocking.threads import OnThread
+from recipes._runtime.callables import function_name
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]

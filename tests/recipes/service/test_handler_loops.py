@@ -13,8 +13,8 @@ import pytest
 
 from recipes import Client, Delivery, Fire, Job, Leadership, Lock, Queue, Service
 from recipes._core.leases import session_source
+from recipes._runtime.event_loops import background_cleanup
 from recipes.client.cancellation import closing
-from recipes.client.event_loops import background_cleanup
 from recipes.client.lease_clock import now
 from recipes.client.transport import handover
 from recipes.service import handler_loops

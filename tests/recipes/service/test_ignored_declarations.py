@@ -14,8 +14,8 @@ from unittest import mock
 import pytest
 
 import recipes
-from recipes._tools.ctl.tree import GLOBAL_FLAGS
 from recipes.client.transport.environment import config_of
+from recipes.ctl.tree import GLOBAL_FLAGS
 from recipes.service import ignored_variables as variables
 from tests.recipes.discovery.both_apis import both_apis, entered
 from tests.support.waiting import eventually

@@ -12,9 +12,9 @@ from tornado.ioloop import PeriodicCallback
 
 from kvserver.errors import Code
 from recipes import Client, Service, Session, sync
-from recipes._tools.inventory.problems import read_problems
-from recipes.client.event_loops.background import lease_loop
-from recipes.client.event_loops.cross_thread import run_blocking
+from recipes._runtime.event_loops.background import lease_loop
+from recipes._runtime.event_loops.cross_thread import run_blocking
+from recipes.ctl.inventory.problems import read_problems
 from recipes.errors import client_error
 from recipes.service import loop_watchdog, problem_record
 from recipes.service.loop_watchdog import BLOCKED_SECONDS, CHECKS

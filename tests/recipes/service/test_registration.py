@@ -14,8 +14,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from recipes import Client, Registry, Service, Status, sync
-from recipes._tools.operations.instance_status import set_status
 from recipes.client.cluster import Cluster, Member
+from recipes.ctl.operations.instance_status import set_status
 from recipes.discovery import own_address
 from recipes.discovery.keys import requested_status_key, workers_prefix
 from recipes.discovery.process_identity import has_exited, own_identity

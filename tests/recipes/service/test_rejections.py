@@ -14,10 +14,10 @@ from kvserver.errors import Code
 from recipes import Client, ClientError, Leadership, Lock, Registry, Service, Status
 from recipes._core import rejected_watch
 from recipes._core.leases import leased_key
-from recipes._tools.operations.instance_status import set_status
 from recipes.client import retry
 from recipes.client.transport.channel import Channel
 from recipes.client.transport.watch import Subscription
+from recipes.ctl.operations.instance_status import set_status
 from recipes.discovery.routing.resolver import Resolver
 from recipes.errors import client_error
 from recipes.jobs.queue.keys import CANCELLED

@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from recipes import Cache, Client, Group, RateLimiter, RecipeError, Registry, Session, Topic, Work, sync
-from recipes._base.lifecycle import ClosedError
+from recipes._runtime.lifecycle import ClosedError
 from recipes.client.transport.channel import Channel
 from tests.recipes.leases import in_use
 from tests.support.waiting import SECONDS_MAX, eventually, run_ready_tasks, until

@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from recipes import Client, Job, Queue, Service, StoredSchedule, sync
-from recipes._tools.operations.undelete.lost_keys import read_losses
+from recipes.ctl.operations.undelete.lost_keys import read_losses
 from recipes.jobs.cron.schedule import time_text
 from recipes.jobs.cron.worker_list import ON_DUTY
 from recipes.jobs.queue.store import Origin

@@ -24,8 +24,8 @@ from gevent._hub_local import get_hub_if_exists
 from gevent.event import Event
 
 from recipes._core.blocking.threads import run_on_thread
-from recipes.client.event_loops import gevent_loops
-from recipes.client.event_loops.background import post
+from recipes._runtime.event_loops import gevent_loops
+from recipes._runtime.event_loops.background import post
 from recipes.sync import Client, Lock, Queue, Service
 from recipes.sync.callbacks import SerialExecutor
 
@@ -172,8 +172,8 @@ def alarms() -> None:
 
 
 POOL_MODULES = (
-    "recipes.client.event_loops.exit_wait",
-    "recipes.client.event_loops.thread_pool",
+    "recipes._runtime.event_loops.exit_wait",
+    "recipes._runtime.event_loops.thread_pool",
     "recipes._core.blocking.threads",
     "recipes._core.blocking.owner",
     "recipes.sync.callbacks",

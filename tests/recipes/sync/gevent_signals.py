@@ -7,7 +7,7 @@ from queue import Empty
 
 import gevent
 
-from recipes.client.event_loops import concurrency, gevent_loops
+from recipes._runtime.event_loops import concurrency, gevent_loops
 
 FOREVER = 1e6
 

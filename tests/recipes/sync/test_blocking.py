@@ -13,8 +13,8 @@ from pydantic import BaseModel
 
 import recipes
 import recipes.testing
-from recipes._base.arguments import default_owner
-from recipes.client.event_loops.background import background_loop
+from recipes._runtime.arguments import default_owner
+from recipes._runtime.event_loops.background import background_loop
 from recipes.sync import (
     STM,
     AcquireTimeoutError,

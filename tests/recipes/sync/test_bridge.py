@@ -15,7 +15,7 @@ from subprocess import PIPE
 import pytest
 
 import recipes
-from recipes.client.event_loops import thread_pool
+from recipes._runtime.event_loops import thread_pool
 from recipes.sync import Client, Lock, Registry, Session, SessionState
 from recipes.sync.bridge import as_handler, as_listener, run
 from recipes.sync.callbacks import THREADS_MAX
@@ -135,7 +135,7 @@ import atexit
 atexit.register(lambda: run(asyncio.sleep(0)))
 
 import asyncio
-from recipes.client.event_loops.background import lease_loop
+from recipes._runtime.event_loops.background import lease_loop
 from recipes.sync.bridge import run
 lease_loop()
 run(asyncio.sleep(0))

@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parents[3]
 PROGRAM = """
 import logging, multiprocessing, multiprocessing.util, socket, sys, threading
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from recipes.client.event_loops import background
+from recipes._runtime.event_loops import background
 from recipes.client.transport import keepalive
 from recipes.sync import Client, Lock, Service
 from tests.support.waiting import until
@@ -207,7 +207,7 @@ def test_drain_in_the_target_ends_a_thread_that_waits_for_the_shutdown(run: Run)
 
 def test_exit_hook_can_use_a_manager_if_the_only_threads_are_those_of_an_idle_pool(run: Run) -> None:
     body = """
-        from recipes.client.event_loops import child_exit
+        from recipes._runtime.event_loops import child_exit
 
         global pool
         child_exit.THREAD_POOL_SECONDS_MAX = 60

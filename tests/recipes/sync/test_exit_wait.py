@@ -25,7 +25,7 @@ atexit.register(lambda: [hook() for hook in early_hooks])  # It runs after the l
 
 from pydantic import BaseModel, field_validator
 
-from recipes.client.event_loops import background, exit_wait
+from recipes._runtime.event_loops import background, exit_wait
 from recipes.sync import *
 from tests.support.waiting import until
 

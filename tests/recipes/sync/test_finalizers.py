@@ -10,8 +10,8 @@ from contextlib import ExitStack
 import pytest
 
 from recipes import sync
-from recipes._base.loggers import get_logger
-from recipes.client.event_loops.background import background_loop, lease_loop
+from recipes._runtime.event_loops.background import background_loop, lease_loop
+from recipes._runtime.loggers import get_logger
 from recipes.discovery.routing.resolver import Resolver
 from tests.recipes.sync.test_generator_exit import call_on
 from tests.recipes.sync.test_interrupts import TTL, leased

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 SCRIPT = """
 import asyncio, ctypes, os, signal, sys, threading, types
 import recipes
-from recipes.client.event_loops.background import background_loop
+from recipes._runtime.event_loops.background import background_loop
 from recipes.sync import Cache, Client, IdSequence, Lock
 
 master = os.getpid()

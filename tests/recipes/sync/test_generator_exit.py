@@ -12,8 +12,8 @@ import pytest
 import recipes
 from recipes import sync
 from recipes._core.blocking import blocking_block, dropped_generators
-from recipes.client.event_loops.background import background_loop, lease_loop
-from recipes.client.event_loops.cross_thread import run_blocking
+from recipes._runtime.event_loops.background import background_loop, lease_loop
+from recipes._runtime.event_loops.cross_thread import run_blocking
 from tests.recipes.sync.test_interrupts import BLOCKS, TTL, leased
 from tests.support.waiting import SECONDS_MAX, eventually, until
 

@@ -49,7 +49,7 @@ FIRST_HUB = """
 from gevent import monkey
 monkey.patch_all()
 from gevent._hub_local import get_hub_if_exists
-from recipes.client.event_loops.gevent_loops import GreenletLatch
+from recipes._runtime.event_loops.gevent_loops import GreenletLatch
 
 assert get_hub_if_exists() is None
 GreenletLatch()
@@ -65,7 +65,7 @@ def test_creating_a_greenlet_latch_initializes_the_calling_threads_gevent_hub() 
 
 USED_BEFORE_AND_AFTER_PATCHING = """
 import sys
-from recipes.client.event_loops.background import post
+from recipes._runtime.event_loops.background import post
 from recipes.sync import Client, Queue
 from recipes.sync.callbacks import SerialExecutor
 from tests.support.waiting import until
@@ -149,7 +149,7 @@ def wait_for_os_threads():
         sleep(0.01)
     raise AssertionError("a thread is still in its hub")
 
-from recipes.client.event_loops import thread_pool
+from recipes._runtime.event_loops import thread_pool
 
 gevent.get_hub()
 thread_pool.IDLE_SECONDS = 1000

@@ -15,7 +15,7 @@ import pytest
 from pydantic import BaseModel
 
 from recipes import Ejection, Flag, Put, sync
-from recipes.client.event_loops.background import background_loop
+from recipes._runtime.event_loops.background import background_loop
 from recipes.client.txn import Delete
 from recipes.sync.bridge import call
 from recipes.sync.proxy_table import PROXIED

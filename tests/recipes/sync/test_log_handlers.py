@@ -18,8 +18,8 @@ SETUP = """
 import logging, logging.handlers, queue, sys, threading
 from dataclasses import dataclass
 
-from recipes._base.loggers import get_logger
-from recipes.client.event_loops.background import background_loop, lease_loop
+from recipes._runtime.loggers import get_logger
+from recipes._runtime.event_loops.background import background_loop, lease_loop
 from recipes.sync import Client, HotConfig, Lock
 from tests.support.waiting import until
 
@@ -120,7 +120,7 @@ def test_call_for_a_loops_record_is_refused_and_works_behind_a_queue_handler(out
 
 
 EXITS_WITH_A_POSTPONED_RECORD = """
-from recipes._base import busy_handlers
+from recipes._runtime import busy_handlers
 
 busy_handlers.RETRY_SECONDS = 3600
 handler = Handler(lambda record: print(record.getMessage(), flush=True))

@@ -58,7 +58,7 @@ _KINDS: dict[type, str] = {
 }
 """By class: its recipe in ``grant-recipe``."""
 
-_PLUMBING = ("recipes.client", "recipes.sync", "recipes._base", "recipes._core.blocking")
+_PLUMBING = ("recipes.client", "recipes.sync", "recipes._runtime", "recipes._core.blocking")
 
 # A connection may outlive its test, and send requests from the background during the next one.
 _services: WeakSet[BaseService[Any]] = WeakSet()
@@ -129,7 +129,7 @@ class _Recorder:
     def _declare(self, client: Any, kind: str, names: Iterable[str]) -> None:
         # A recipe must not rely on the grants of the recipes that it is built from. A view is no such part: whichever
         # code opens it, the application has named the service.
-        is_part = any(not function.startswith("recipes._tools.") for function in _library_stack())
+        is_part = any(not function.startswith("recipes.ctl.") for function in _library_stack())
         if kind == "discovery" or not is_part:
             self._uses(client).update(RecipeUse(kind, name) for name in names)
 

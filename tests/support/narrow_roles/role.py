@@ -14,11 +14,11 @@ from functools import cache
 from typing import NamedTuple, TypeAlias
 
 from kvserver.proto import auth_pb2
-from recipes._tools.inventory.permissions import RECIPES
-from recipes._tools.inventory.service_grants import grants_for
 from recipes.client.key_ranges import to_bytes
 from recipes.client.transport.permission_advice import Need
 from recipes.client.transport.permission_errors import is_granted
+from recipes.ctl.inventory.permissions import RECIPES
+from recipes.ctl.inventory.service_grants import grants_for
 from recipes.service.recipe_use import RecipeUse
 
 Stack: TypeAlias = tuple[str, ...]
@@ -57,7 +57,7 @@ SIDES = {
 
 EXEMPT = (
     # The tools and the test helpers act as an operator.
-    r"recipes\.(_tools|testing)\.",
+    r"recipes\.(ctl|testing)\.",
     # These checks only give advice about other services' tasks, and are skipped if they are denied.
     r"recipes\.service\.tasks\.unserved_tasks:",
     # This only adds a suggestion to an error, and is skipped if it is denied.

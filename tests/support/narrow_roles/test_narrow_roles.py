@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 import recipes
-from recipes._tools.inventory.permissions import RECIPES
+from recipes.ctl.inventory.permissions import RECIPES
 from recipes.jobs.queue.keys import CLAIMS
 from recipes.jobs.queue.status import StoredJob
 from recipes.testing import EmbeddedNode

@@ -10,7 +10,7 @@ import sys
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from recipes.client.event_loops.forking import after_fork_in_child, keep
+from recipes._runtime.event_loops.forking import after_fork_in_child, keep
 
 _aliases: set[str] = set()
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from django.db import connections
 
-from recipes._base.loggers import get_logger
+from recipes._runtime.loggers import get_logger
 from recipes.integrations._outbox.storage_engine import STORAGE_ENGINE_QUERY, StorageEngineCheck
 
 logger = get_logger("recipes.outbox")

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Literal, NamedTuple, TypeAlias
 
-from recipes._base.arguments import whole_number
-from recipes._base.kvctl_command import kvctl_command
-from recipes._base.quantities import many
 from recipes._core.live_scan import live_scan
+from recipes._runtime.arguments import whole_number
+from recipes._runtime.kvctl_command import kvctl_command
+from recipes._runtime.quantities import many
 from recipes.client.client import Client
 from recipes.client.txn import CreateRevision
 from recipes.errors import InUseError, RecipeError

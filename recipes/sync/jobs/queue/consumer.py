@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes.jobs.queue import consumer as source
-from recipes.sync._base.lifecycle import Openable
+from recipes.sync._runtime.lifecycle import Openable
 from recipes.sync.bridge import UndoableCall, acquiring, finish
 from recipes.sync.jobs.queue.job import Job
 

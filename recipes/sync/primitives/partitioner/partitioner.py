@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes._core.blocking.with_statement import watched
 from recipes.primitives.partitioner import partitioner as source
-from recipes.sync._base.lifecycle import Openable
+from recipes.sync._runtime.lifecycle import Openable
 from recipes.sync.bridge import (
     Event,
     UndoableCall,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes.primitives.rate_limiter import rate_limiter as source
-from recipes.sync._base.lifecycle import Openable
+from recipes.sync._runtime.lifecycle import Openable
 from recipes.sync.bridge import UndoableCall, call, finish, inner_client, run
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.pubsub.consumer_group import group_subscriber as source
 from recipes.pubsub.consumer_group.group_subscriber import DRAIN_SECONDS
-from recipes.sync._base.lifecycle import Openable
+from recipes.sync._runtime.lifecycle import Openable
 from recipes.sync.bridge import UndoableCall, acquiring, as_handler, call, finish, run
 from recipes.sync.pubsub.consumer_group.delivery.delivery import Delivery
 

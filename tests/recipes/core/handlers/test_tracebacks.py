@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from recipes._base.callables import call_inline
 from recipes._core.handlers.tracebacks import TRACEBACK_CHARS_MAX, format_traceback
+from recipes._runtime.callables import call_inline
 
 
 def traceback_of(function: Callable[[], object]) -> str:

@@ -8,10 +8,10 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, LeaseNotFoundError, Lock, OutcomeUnknownError, Put, Session, Txn, Version
-from recipes._base import serialization
-from recipes._base.lifecycle import first_of
 from recipes._core.leases import late_puts
 from recipes._core.leases.session_source import SharedSession
+from recipes._runtime import serialization
+from recipes._runtime.lifecycle import first_of
 from recipes.client import tracked_lease_id
 from recipes.client.transport.channel import Channel
 from recipes.testing import FaultProxy

@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from recipes._tools.console import on_demand_catalog
-from recipes._tools.console.options import Options
-from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts import cluster_alerts, monitor
-from recipes._tools.inventory.alerts.connection import ClusterAccess
-from recipes._tools.operations import instance_status
+from recipes.ctl.console import on_demand_catalog
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory.alerts import cluster_alerts, monitor
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.operations import instance_status
 from tests.recipes.tools.console.form_client import FormClient
 
 

@@ -24,7 +24,7 @@ from statistics import median
 from urllib.parse import quote, urlsplit
 
 from recipes import Client, Put
-from recipes._base.instance import Instance
+from recipes._runtime.instance import Instance
 from recipes.formats import Native
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client
-from recipes._tools.console.options import Options
-from recipes._tools.console.pages import ROUTES
-from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.pages import ROUTES
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from tests.recipes.tools.console.form_client import Form, FormClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]

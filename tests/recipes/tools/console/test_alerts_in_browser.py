@@ -15,15 +15,15 @@ from pydantic import BaseModel
 
 from kvserver.proto.healing_pb2 import ReportResponse
 from recipes import Queue, Registry, Service, Topic
-from recipes._tools.console.options import Options
-from recipes._tools.console.server import Console
-from recipes._tools.inventory import backlog, group_state, queue_state, space
-from recipes._tools.inventory.alerts import cluster_alerts
-from recipes._tools.inventory.alerts.connection import ClusterAccess
-from recipes._tools.inventory.alerts.member_metrics import BackupState, MemberMetrics
-from recipes._tools.inventory.alerts.monitor import MemberAlarm, Monitor
-from recipes._tools.inventory.problems import read_problems
-from recipes._tools.inventory.space import SpaceReport
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory import backlog, group_state, queue_state, space
+from recipes.ctl.inventory.alerts import cluster_alerts
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.inventory.alerts.member_metrics import BackupState, MemberMetrics
+from recipes.ctl.inventory.alerts.monitor import MemberAlarm, Monitor
+from recipes.ctl.inventory.problems import read_problems
+from recipes.ctl.inventory.space import SpaceReport
 from recipes.jobs.cron.active_runs import FAILED
 from recipes.jobs.cron.missed_runs import MISSED
 from recipes.jobs.work.keys import results_prefix

@@ -10,10 +10,10 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, Put
-from recipes._tools.console.options import Options
-from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes.client.maintenance import DIGEST_BYTES
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.errors import CompactedError
 from tests.recipes.tools.console.form_client import FormClient
 from tests.support.etcd import GenuineEtcd, newest

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from kvserver.proto.healing_pb2 import ReportResponse
-from recipes._tools.inventory.alerts.cluster_alerts import alerts
-from recipes._tools.inventory.alerts.monitor import MemberState
 from recipes.client.cluster import Member
 from recipes.client.maintenance import MemberStatus
+from recipes.ctl.inventory.alerts.cluster_alerts import alerts
+from recipes.ctl.inventory.alerts.monitor import MemberState
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 

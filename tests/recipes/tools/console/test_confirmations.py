@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from recipes import Client, ConfigStore, Lock, Queue
-from recipes._tools.console import submissions
 from recipes.client.maintenance import Alarm, Maintenance
 from recipes.config.keys import reached_prefix
+from recipes.ctl.console import submissions
 from recipes.errors import ConfigConflictError
 from tests.recipes.leases import revoke_all
 from tests.recipes.tools.console.form_client import FormClient
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suff
 
 @pytest.fixture(autouse=True)
 def _no_wait_for_rejections(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes._tools.console.pages.configurations.REFUSAL_SECONDS", 0.001)
+    monkeypatch.setattr("recipes.ctl.console.pages.configurations.REFUSAL_SECONDS", 0.001)
 
 
 @pytest.fixture

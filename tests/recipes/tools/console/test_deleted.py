@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client
-from recipes._tools.console.options import Options
-from recipes._tools.console.pages import deleted
-from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.pages import deleted
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from tests.recipes.conftest import not_through_proxy
 from tests.recipes.tools.console.form_client import FormClient
 from tests.recipes.tools.console.test_keys import HOSTILE

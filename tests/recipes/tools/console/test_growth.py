@@ -10,12 +10,12 @@ from contextlib import asynccontextmanager
 import pytest
 
 from recipes import Client, ClientError, Topic
-from recipes._tools.console.options import Options
-from recipes._tools.console.server import Console
-from recipes._tools.inventory import backlog, growth, space
-from recipes._tools.inventory.alerts.connection import ClusterAccess
-from recipes._tools.inventory.consumer_lag import Lag
-from recipes._tools.inventory.space import NEVER_COMPACTED, SpaceReport, overdue_revision
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory import backlog, growth, space
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.inventory.consumer_lag import Lag
+from recipes.ctl.inventory.space import NEVER_COMPACTED, SpaceReport, overdue_revision
 from tests.recipes.tools.console.form_client import FormClient
 from tests.recipes.tools.inventory.test_backlogs import fill
 from tests.recipes.tools.inventory.test_commands import kvctl
@@ -34,8 +34,8 @@ QUOTA = 4 << 20
 def _low_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backlog, "RETAINED_KEYS_MIN", MANY)
     monkeypatch.setattr(space, "HISTORY_REVISIONS_MIN", MANY)
-    monkeypatch.setattr("recipes._tools.inventory.alerts.monitor.METRICS_SECONDS", 0.2)
-    monkeypatch.setattr("recipes._tools.inventory.alerts.monitor.INTERVAL_SECONDS", 0.2)
+    monkeypatch.setattr("recipes.ctl.inventory.alerts.monitor.METRICS_SECONDS", 0.2)
+    monkeypatch.setattr("recipes.ctl.inventory.alerts.monitor.INTERVAL_SECONDS", 0.2)
 
 
 async def overview(ann: FormClient, text: str, *, has: bool = True, path: str = "/") -> str:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client, Queue, Topic
-from recipes._tools.console.options import Options
-from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from tests.recipes.leases import revoke_all
 from tests.recipes.tools.console.form_client import Form, FormClient
 

@@ -7,7 +7,7 @@ from urllib.parse import quote
 import pytest
 
 from recipes import Client, Put
-from recipes._tools.console.versions import read_versions
+from recipes.ctl.console.versions import read_versions
 from tests.recipes.tools.console.form_client import FormClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]

@@ -9,14 +9,14 @@ from urllib.parse import urlsplit
 import pytest
 
 from recipes import Client
-from recipes._tools.console.live_updates import follow
-from recipes._tools.console.options import Options
-from recipes._tools.console.pages import keys
-from recipes._tools.console.request_context import Page, RequestContext
-from recipes._tools.console.server import Console
-from recipes._tools.console.sessions import SessionStore
-from recipes._tools.console.urls import Query
-from recipes._tools.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.console.live_updates import follow
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.pages import keys
+from recipes.ctl.console.request_context import Page, RequestContext
+from recipes.ctl.console.server import Console
+from recipes.ctl.console.sessions import SessionStore
+from recipes.ctl.console.urls import Query
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.testing import EmbeddedNode
 from tests.recipes.tools.console.form_client import FormClient
 
@@ -76,7 +76,7 @@ async def test_console_overview_headline_reports_an_unreachable_cluster(
             writer.write(f"GET /events?view=:/ HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n".encode())
             async with asyncio.timeout(60):
                 await reader.readuntil(b"Response time")
-                monkeypatch.setattr("recipes._tools.inventory.alerts.monitor.RESPONSE_SECONDS_MAX", 0.2)
+                monkeypatch.setattr("recipes.ctl.inventory.alerts.monitor.RESPONSE_SECONDS_MAX", 0.2)
                 await asyncio.to_thread(node.stop)
                 await reader.readuntil(b"<h1>The cluster is unreachable</h1>")
                 assert b"Response time:" not in await reader.readline()

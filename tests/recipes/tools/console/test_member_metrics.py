@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from recipes._tools.inventory.alerts.cluster_alerts import alerts
-from recipes._tools.inventory.alerts.connection import ClusterAccess
-from recipes._tools.inventory.alerts.member_metrics import BackupState, MemberMetrics
-from recipes._tools.inventory.alerts.monitor import MemberState, Monitor
 from recipes.client.cluster import Member
 from recipes.client.maintenance import read_snapshot
+from recipes.ctl.inventory.alerts.cluster_alerts import alerts
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.inventory.alerts.member_metrics import BackupState, MemberMetrics
+from recipes.ctl.inventory.alerts.monitor import MemberState, Monitor
 from tests.support.certificates import TestAuthority
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
@@ -49,7 +49,7 @@ def test_console_backup_alert_matches_the_backup_status_that_members_report(
 async def test_member_metrics_report_backups_and_certificate_expiry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes._tools.inventory.alerts.monitor.METRICS_SECONDS", 0)
+    monkeypatch.setattr("recipes.ctl.inventory.alerts.monitor.METRICS_SECONDS", 0)
     authority = TestAuthority(tmp_path)
     node = NodeProcess(args=[*authority.server(days=3).flags(), f"--backup-dir={tmp_path / 'backups'}"])
     node.context = authority.context()

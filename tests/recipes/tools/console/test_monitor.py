@@ -8,11 +8,11 @@ import socket
 import pytest
 from tornado.httpserver import HTTPServer
 
-from recipes._tools.console import server
-from recipes._tools.console.options import Options
-from recipes._tools.inventory.alerts.connection import ClusterAccess
-from recipes._tools.inventory.alerts.monitor import Monitor
 from recipes.client.cluster import Cluster
+from recipes.ctl.console import server
+from recipes.ctl.console.options import Options
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.inventory.alerts.monitor import Monitor
 from recipes.errors import DeadlineExceededError
 from recipes.testing import EmbeddedCluster
 from tests.recipes.tools.console.form_client import FormClient
@@ -43,7 +43,7 @@ async def test_console_identifies_the_leader_even_if_the_member_list_request_tim
 async def test_overview_reports_a_lost_quorum_without_waiting_for_the_silent_members(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("recipes._tools.inventory.alerts.monitor.RESPONSE_SECONDS_MAX", 600)
+    monkeypatch.setattr("recipes.ctl.inventory.alerts.monitor.RESPONSE_SECONDS_MAX", 600)
     with EmbeddedCluster(3) as cluster:
         async with server.Console(ClusterAccess(cluster.endpoints, timeout=600), Options(port=0)) as console:
             ann = FormClient(console.url)

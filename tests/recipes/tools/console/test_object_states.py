@@ -11,10 +11,10 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, ConfigStore, Queue, Topic
-from recipes._tools.console.options import Options
-from recipes._tools.console.pages import ROUTES
-from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.pages import ROUTES
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.testing import EmbeddedNode
 from tests.recipes.tools.console.form_client import Form, FormClient
 from tests.recipes.tools.console.test_secrets import store_schema
@@ -43,7 +43,7 @@ def own_node() -> Iterator[EmbeddedNode]:
 
 @pytest_asyncio.fixture
 async def visitor(own_node: EmbeddedNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FormClient]:
-    monkeypatch.setattr("recipes._tools.console.pages.configurations.REFUSAL_SECONDS", 0.001)
+    monkeypatch.setattr("recipes.ctl.console.pages.configurations.REFUSAL_SECONDS", 0.001)
     async with Console(ClusterAccess((own_node.endpoint,), timeout=30), Options(port=0)) as console:
         yield FormClient(console.url)
 

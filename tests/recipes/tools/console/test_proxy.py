@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from recipes._tools.console.rendering import FOLDER
+from recipes.ctl.console.rendering import FOLDER
 from tests.recipes.tools.console.form_client import FormClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from recipes._tools.console import values
-from recipes._tools.console.jsontext import STYLES, pretty_print, style_of, to_single_line
-from recipes._tools.console.rendering import FOLDER
-from recipes._tools.console.urls import Query, address
+from recipes.ctl.console import values
+from recipes.ctl.console.jsontext import STYLES, pretty_print, style_of, to_single_line
+from recipes.ctl.console.rendering import FOLDER
+from recipes.ctl.console.urls import Query, address
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from recipes._tools.console.options import Options
-from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.sync import Client, ConfigStore, Cron, Lock, Once, Queue, Registry, Topic, Work
 from tests.recipes.tools.console.form_client import Form, FormClient
 from tests.recipes.tools.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401

@@ -58,7 +58,7 @@ async def submit(ann: FormClient, path: str, field: str, old: str, new: str) -> 
 
 @pytest.fixture(autouse=True)
 def _no_wait_for_rejections(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes._tools.console.pages.configurations.REFUSAL_SECONDS", 0.001)
+    monkeypatch.setattr("recipes.ctl.console.pages.configurations.REFUSAL_SECONDS", 0.001)
 
 
 @pytest.mark.parametrize("editor", ["key", "configuration", "configuration with secrets"])

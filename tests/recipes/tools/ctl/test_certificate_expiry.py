@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from recipes import Service
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.core import certificate_expiry
+from recipes.ctl.cli import main
+from recipes.ctl.core import certificate_expiry
 from tests.support.certificates import bare_certificate
 from tests.support.waiting import until
 
@@ -45,7 +45,7 @@ def test_sidecar_warns_once_when_its_certificate_becomes_due(
 
     monkeypatch.setattr(certificate_expiry, "POLL_SECONDS", 0.001)
     monkeypatch.setattr(certificate_expiry, "read_certificate", lambda path: reads.append(path) or read(path))
-    monkeypatch.setattr("recipes._tools.ctl.sidecar.dns.connected", run)
+    monkeypatch.setattr("recipes.ctl.sidecar.dns.connected", run)
     kvctl("dns", "--listen=127.0.0.1:0", certificate=pair.cert, key=pair.key)
     assert caplog.text.count(REMEDY) == 1
 

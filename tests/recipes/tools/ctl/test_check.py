@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.etcdctl import check
-from recipes._tools.ctl.etcdctl.check import Load, Report, judge
+from recipes.ctl.cli import main
+from recipes.ctl.etcdctl import check
+from recipes.ctl.etcdctl.check import Load, Report, judge
 from tests.support.processes import NodeProcess
 
 pytestmark = pytest.mark.slow

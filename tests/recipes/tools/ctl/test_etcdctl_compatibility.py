@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvserver.proto import rpc_pb2
-from recipes._tools.ctl.core.usage import ETCDCTL_VERSION
+from recipes.ctl.core.usage import ETCDCTL_VERSION
 from tests.recipes.tools.ctl.genuine import Server, Step, Twin, plain_client
 from tests.support.etcd import newest
 from tests.support.processes import refusing_port

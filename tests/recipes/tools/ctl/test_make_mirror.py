@@ -15,7 +15,7 @@ import pytest
 
 from kvserver.errors import NoSpaceError, TooManyRequestsError
 from recipes import Client, Delete, Put
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 from recipes.errors import client_error
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess

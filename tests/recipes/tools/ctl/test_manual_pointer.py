@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from kvserver._manual import index_path
-from recipes._tools.ctl.admin import topics
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.core.exit_codes import EXIT_ERROR, CommandError
+from recipes.ctl.admin import topics
+from recipes.ctl.cli import main
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 
 
 @pytest.mark.parametrize(

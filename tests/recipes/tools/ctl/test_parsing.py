@@ -10,17 +10,17 @@ import sys
 import pytest
 
 from kvserver.proto import auth_pb2, rpc_pb2
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.core import gotext
-from recipes._tools.ctl.core.commands import Command
-from recipes._tools.ctl.core.exit_codes import CommandError
-from recipes._tools.ctl.core.flags import FlagError
-from recipes._tools.ctl.core.gotext import quote, unquote
-from recipes._tools.ctl.core.printers.simple import SimplePrinter
-from recipes._tools.ctl.core.tokenizer import scan_comparison, split_words
-from recipes._tools.ctl.core.transport import CallError, Target
-from recipes._tools.ctl.etcdctl.txn import parse_compare, parse_operation
-from recipes._tools.ctl.tree import build
+from recipes.ctl.cli import main
+from recipes.ctl.core import gotext
+from recipes.ctl.core.commands import Command
+from recipes.ctl.core.exit_codes import CommandError
+from recipes.ctl.core.flags import FlagError
+from recipes.ctl.core.gotext import quote, unquote
+from recipes.ctl.core.printers.simple import SimplePrinter
+from recipes.ctl.core.tokenizer import scan_comparison, split_words
+from recipes.ctl.core.transport import CallError, Target
+from recipes.ctl.etcdctl.txn import parse_compare, parse_operation
+from recipes.ctl.tree import build
 from tests.recipes.tools.ctl.genuine import CLEAN_ENVIRON
 from tests.support.processes import refusing_port
 
@@ -219,7 +219,7 @@ def test_kvctl_error_message_includes_the_grpc_code_only_for_non_etcd_errors() -
 
 def test_kvctl_startup_imports_neither_asyncio_nor_ssl() -> None:
     """What a command imports is what it costs: these are the expensive ones."""
-    code = "import sys, recipes._tools.ctl.etcdctl.get, recipes._tools.ctl.core.printers.simple; "
+    code = "import sys, recipes.ctl.etcdctl.get, recipes.ctl.core.printers.simple; "
     code += "print(sorted({'asyncio', 'ssl'} & set(sys.modules)))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, env=CLEAN_ENVIRON, check=True)
     assert done.stdout == b"[]\n"

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import pytest
 
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.core.exit_codes import EXIT_BAD_ARGS
+from recipes.ctl.cli import main
+from recipes.ctl.core.exit_codes import EXIT_BAD_ARGS
 from recipes.sync import Client, Lock
 from recipes.testing import EmbeddedNode
 

@@ -16,13 +16,13 @@ import pytest
 import trustme
 
 from recipes import Service
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.core import transport
-from recipes._tools.ctl.core.commands import Command
-from recipes._tools.ctl.tree import GLOBAL_FLAGS, build
-from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes.client.core import Core
 from recipes.client.transport.settings import ChannelConfig, SocketFile
+from recipes.ctl.cli import main
+from recipes.ctl.core import transport
+from recipes.ctl.core.commands import Command
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.tree import GLOBAL_FLAGS, build
 from tests.support.processes import NodeProcess, free_port
 
 pytestmark = pytest.mark.slow
@@ -180,7 +180,7 @@ def intercepted(files: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setitem(sys.modules, "application", SimpleNamespace(service=service))
     with socket.create_server(("127.0.0.1", 0)) as listener:  # the console binds its port before it connects
-        monkeypatch.setattr("recipes._tools.console.server.bind_sockets", lambda *_: [listener])
+        monkeypatch.setattr("recipes.ctl.console.server.bind_sockets", lambda *_: [listener])
         yield
 
 

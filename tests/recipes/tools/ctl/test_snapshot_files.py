@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.mvcc.ranges import run
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 from tests.bbolt.stores import file_of, store_of
 from tests.support.etcd import OLD, newest
 

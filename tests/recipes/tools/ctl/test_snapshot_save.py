@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import newest
 from tests.support.processes import NodeProcess

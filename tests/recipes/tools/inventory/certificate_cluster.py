@@ -10,8 +10,8 @@ from itertools import count
 import pytest
 
 from recipes import Client, Service, sync
-from recipes._tools.ctl.cli import main
-from recipes._tools.inventory.service_grants import grants_for
+from recipes.ctl.cli import main
+from recipes.ctl.inventory.service_grants import grants_for
 from recipes.service.internals import recipe_uses
 from recipes.service.recipe_use import RecipeUse
 from tests.support.certificates import Pair, TestAuthority

@@ -22,9 +22,9 @@ from pydantic import BaseModel
 from sqlalchemy import MetaData, create_engine
 
 from recipes import CancelResult, ConfigStore, HotConfig, Queue, Service, Topic, sync
-from recipes._tools.console.options import Options
-from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import ClusterAccess
+from recipes.ctl.console.options import Options
+from recipes.ctl.console.server import Console
+from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.errors import ClientError, ConfigInvalidError
 from recipes.integrations.sqlalchemy import Inbox
 from recipes.jobs.queue.cancel import cancel_job

@@ -11,8 +11,8 @@ from urllib.request import urlopen
 import pytest
 
 from kvserver.system.processes import child_options, terminate
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.tree import build
+from recipes.ctl.cli import main
+from recipes.ctl.tree import build
 from recipes.sync import Client, Election, Queue, Registry
 from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess, refusing_port

@@ -7,10 +7,10 @@ import json
 import pytest
 
 from kvserver.proto.kv_pb2 import KeyValue
-from recipes._tools.inventory.catalog import Catalog
-from recipes._tools.inventory.cron_state import ALERT_SECONDS, job_state
-from recipes._tools.inventory.key_classifier import RecipeKind, role_of
-from recipes._tools.inventory.statistics import job_alerts, longest_gap
+from recipes.ctl.inventory.catalog import Catalog
+from recipes.ctl.inventory.cron_state import ALERT_SECONDS, job_state
+from recipes.ctl.inventory.key_classifier import RecipeKind, role_of
+from recipes.ctl.inventory.statistics import job_alerts, longest_gap
 
 pytestmark = pytest.mark.slow
 

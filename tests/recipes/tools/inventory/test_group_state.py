@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from recipes._tools.inventory import group_state as module
-from recipes._tools.inventory.consumer_lag import Lag
-from recipes._tools.inventory.group_state import ShardBacklog, group_state
+from recipes.ctl.inventory import group_state as module
+from recipes.ctl.inventory.consumer_lag import Lag
+from recipes.ctl.inventory.group_state import ShardBacklog, group_state
 from recipes.sync import Client, Topic
 from tests.recipes.tools.inventory.test_commands import kvctl
 from tests.support.waiting import until

@@ -31,11 +31,11 @@ from recipes import (
     Work,
 )
 from recipes._core.leases.session_source import ExclusiveSessionSource
-from recipes._tools.ctl.cli import main as kvctl
-from recipes._tools.inventory import permissions
-from recipes._tools.inventory.service_grants import grants_for
-from recipes._tools.inventory.topics import lost_by_group
 from recipes.client.auth import Permission
+from recipes.ctl.cli import main as kvctl
+from recipes.ctl.inventory import permissions
+from recipes.ctl.inventory.service_grants import grants_for
+from recipes.ctl.inventory.topics import lost_by_group
 from recipes.errors import ClientError, ConfigInvalidError
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.recipe_use import RecipeUse

@@ -10,11 +10,11 @@ import time
 import pytest
 
 from recipes import Client, Queue, QueueStats, Service
-from recipes._tools.inventory import queue_retries, queue_state, queues
-from recipes._tools.inventory.alerts.queue_causes import retrying
-from recipes._tools.inventory.alerts.recipe_alerts import recipe_alerts
-from recipes._tools.inventory.queue_activity import read_states, states_in
 from recipes.client.txn import Put
+from recipes.ctl.inventory import queue_retries, queue_state, queues
+from recipes.ctl.inventory.alerts.queue_causes import retrying
+from recipes.ctl.inventory.alerts.recipe_alerts import recipe_alerts
+from recipes.ctl.inventory.queue_activity import read_states, states_in
 from tests.recipes.tools.ctl.admin.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.recipes.tools.inventory.test_metrics import HOUR, Exported, exported, exporting  # noqa: F401
 from tests.support.waiting import SECONDS_MAX, eventually

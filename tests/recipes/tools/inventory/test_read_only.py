@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-import recipes._tools.inventory
+import recipes.ctl.inventory
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
@@ -29,9 +29,7 @@ def writes_in(source: str) -> list[str]:
 
 
 def test_inventory_contains_no_write():
-    sources = {
-        path.name: path.read_text("utf-8") for path in Path(recipes._tools.inventory.__file__).parent.rglob("*.py")
-    }
+    sources = {path.name: path.read_text("utf-8") for path in Path(recipes.ctl.inventory.__file__).parent.rglob("*.py")}
     assert "queues.py" in sources
     assert {name: found for name, source in sources.items() if (found := writes_in(source))} == {}
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, ConfigStore, Queue, Topic
-from recipes._tools.operations import instance_status
 from recipes.client.transport import channel, watch
+from recipes.ctl.operations import instance_status
 from recipes.errors import ClientError
 from tests.recipes.tools.inventory import granted_services as app
 from tests.recipes.tools.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401

@@ -8,10 +8,10 @@ import os
 import pytest
 
 from recipes import Client, Service
-from recipes._tools.ctl.cli import main
-from recipes._tools.inventory.key_classifier import RecipeKind
-from recipes._tools.inventory.live_catalog import LiveCatalog
-from recipes._tools.inventory.workers import HandlerInfo, read_workers, workers_in
+from recipes.ctl.cli import main
+from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.live_catalog import LiveCatalog
+from recipes.ctl.inventory.workers import HandlerInfo, read_workers, workers_in
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]

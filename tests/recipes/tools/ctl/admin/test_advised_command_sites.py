@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 import recipes
-from recipes._base.kvctl_command import kvctl_command
-from recipes._tools.ctl.tree import build
+from recipes._runtime.kvctl_command import kvctl_command
+from recipes.ctl.tree import build
 from tests.recipes.tools.ctl.admin.test_advised_commands import SCENARIOS
 
 pytestmark = pytest.mark.slow
@@ -78,7 +78,7 @@ def nodes() -> list[tuple[str, ast.AST]]:
     found = []
     for path in ROOT.rglob("*.py"):
         source = path.read_text("utf-8")
-        if "kvctl" in source and not (path.is_relative_to(ROOT / "_tools/ctl") and path.stem.endswith("tree")):
+        if "kvctl" in source and not (path.is_relative_to(ROOT / "ctl") and path.stem.endswith("tree")):
             walked = list(ast.walk(ast.parse(source)))
             statements = {node.value for node in walked if isinstance(node, ast.Expr)}
             for node in walked:

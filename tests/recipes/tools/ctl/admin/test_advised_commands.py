@@ -20,14 +20,14 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, ConfigStore, Lock, Once, Queue, Registry, Resync, Service, Topic
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.sidecar.crontab import Crontab
-from recipes._tools.inventory import growth
-from recipes._tools.inventory.alerts.group_causes import group_cause
-from recipes._tools.inventory.backlog import Retained
-from recipes._tools.inventory.group_state import STALLED, GroupState
-from recipes._tools.inventory.permissions import permissions
 from recipes.config.reading.reload_problems import ReloadProblems
+from recipes.ctl.cli import main
+from recipes.ctl.inventory import growth
+from recipes.ctl.inventory.alerts.group_causes import group_cause
+from recipes.ctl.inventory.backlog import Retained
+from recipes.ctl.inventory.group_state import STALLED, GroupState
+from recipes.ctl.inventory.permissions import permissions
+from recipes.ctl.sidecar.crontab import Crontab
 from recipes.errors import ClientError, ConfigInvalidError
 from recipes.integrations._outbox.held_rows import HeldRows
 from recipes.integrations._outbox.monitor import Monitor
@@ -192,7 +192,7 @@ async def kept_jobs(kv: Client, operator: Operator) -> None:
     async with queue.consumer(ttl=600) as consumer:
         await (await anext(consumer)).reject("out of stock")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("recipes._tools.ctl.admin.queue.DEAD_ITEMS_MAX", 1)
+        patch.setattr("recipes.ctl.admin.queue.DEAD_ITEMS_MAX", 1)
         assert "out of stock" in await operator.follow(await operator.run("queue", NAME), "queue jobs")
     (finding,) = growth.of_dead_items(operator.namespace, NAME, MANY)
     assert "1 dead letter discarded" in await operator.follow(finding.advice, "queue delete")

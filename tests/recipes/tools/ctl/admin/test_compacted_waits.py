@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client, Registry, Status, Topic
-from recipes._tools.operations import instance_status
 from recipes.client.txn import Put
+from recipes.ctl.operations import instance_status
 from recipes.pubsub.consumer_group.admin.steering import SkipOutcome, pause_group, skip_message
 from recipes.pubsub.keys import TopicKeys
 from tests.support.waiting import eventually

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, ConfigStore
-from recipes._tools.ctl.cli import main
 from recipes.config.keys import readers_prefix
 from recipes.config.reporting.status import Progress, encode_record
+from recipes.ctl.cli import main
 from tests.recipes.config.commands import config
 from tests.recipes.config.test_callbacks import resize
 from tests.recipes.config.test_status import Declare, Settings, Strict, _short_delays, declare, shows

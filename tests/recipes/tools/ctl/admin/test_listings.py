@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import pytest
 
 from recipes import Client, ConfigStore, Lock, Queue, Service
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.core.commands import Command
-from recipes._tools.ctl.tree import build
+from recipes.ctl.cli import main
+from recipes.ctl.core.commands import Command
+from recipes.ctl.tree import build
 from tests.recipes.tools.ctl.admin.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.support.processes import refusing_port
 

@@ -6,9 +6,9 @@ from datetime import datetime
 
 import pytest
 
-from recipes._tools.ctl.admin.topics import _position
-from recipes._tools.ctl.core.exit_codes import CommandError
-from recipes._tools.ctl.core.past_time import parse_past_time
+from recipes.ctl.admin.topics import _position
+from recipes.ctl.core.exit_codes import CommandError
+from recipes.ctl.core.past_time import parse_past_time
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,8 @@ import shlex
 import pytest
 
 from recipes import Client, Queue, Service, Topic
-from recipes._tools.inventory.jobs import read_values
 from recipes.client.transport.channel import Channel
+from recipes.ctl.inventory.jobs import read_values
 from recipes.jobs.queue.listing import read_page
 from recipes.jobs.queue.store import QueueStore
 from tests.recipes.leases import revoke_all
@@ -138,7 +138,7 @@ async def test_kvctl_queue_retry_waiting_ends_backoffs_and_leaves_other_delays(k
 
 
 async def test_kvctl_queue_delete_dead_discards_only_dead_letters(kv: Client, kvctl: Kvctl, monkeypatch) -> None:
-    monkeypatch.setattr("recipes._tools.operations.jobs.DISCARDS_PER_TXN", 2)
+    monkeypatch.setattr("recipes.ctl.operations.jobs.DISCARDS_PER_TXN", 2)
     queue = Queue(kv, "mail")
     *dead, kept = await queue.put_many(["a", "b", "c", "kept"])
     async with queue.consumer() as jobs:

@@ -8,9 +8,9 @@ import signal
 import sys
 from typing import BinaryIO
 
-from recipes._tools.ctl.core.commands import Command
-from recipes._tools.ctl.core.invocation import Invocation, system_streams
-from recipes._tools.ctl.process.supervisor import ProgramSupervisor
+from recipes.ctl.core.commands import Command
+from recipes.ctl.core.invocation import Invocation, system_streams
+from recipes.ctl.process.supervisor import ProgramSupervisor
 
 HOST = (sys.executable, "-m", "tests.recipes.tools.ctl.process.host")
 

@@ -9,7 +9,7 @@ from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 from tests.recipes.tools.ctl.genuine import CLEAN_ENVIRON
 from tests.support.platforms import LINUX
 

@@ -16,10 +16,10 @@ import pytest
 
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveResponse
 from recipes import Client
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.core import log
-from recipes._tools.ctl.etcdctl import lease
-from recipes._tools.ctl.process.posix import _process_table
+from recipes.ctl.cli import main
+from recipes.ctl.core import log
+from recipes.ctl.etcdctl import lease
+from recipes.ctl.process.posix import _process_table
 from tests.recipes.tools.ctl.process.launching import STEP_SECONDS, end_of, kvctl_command, launched, line_of
 from tests.recipes.tools.ctl.process.test_service import registered
 from tests.support.waiting import eventually
@@ -87,7 +87,7 @@ sys.addaudithook(pause)
     [
         ("kvserver", "kvserver", "kvserver.system.runtime", ["--version"], True),
         ("kvserver", "kvserver", "kvserver.system.runtime", ["restore", "--help"], False),
-        ("kvctl", "recipes.ctl", "recipes._tools.ctl.core.flags", ["watch", "--help"], False),
+        ("kvctl", "recipes.ctl", "recipes.ctl.core.flags", ["watch", "--help"], False),
     ],
 )
 @pytest.mark.asyncio
@@ -115,7 +115,7 @@ def test_importing_the_entry_points_installs_no_signal_handler() -> None:
     program = (
         "import signal\n"
         "before = list(map(signal.getsignal, signal.valid_signals()))\n"
-        "import kvserver.__main__, kvserver.cli, recipes._tools.ctl.cli, recipes._tools.ctl.dispatch\n"
+        "import kvserver.__main__, kvserver.cli, recipes.ctl.cli, recipes.ctl.dispatch\n"
         "assert before == list(map(signal.getsignal, signal.valid_signals()))\n"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -16,10 +16,10 @@ from types import SimpleNamespace
 import pytest
 import pytest_asyncio
 
-from recipes._tools.ctl.core.exit_codes import CommandError
-from recipes._tools.ctl.process.child import ProgramStartError
-from recipes._tools.ctl.process.supervisor import ProgramSupervisor
 from recipes.client.session import LostEvent
+from recipes.ctl.core.exit_codes import CommandError
+from recipes.ctl.process.child import ProgramStartError
+from recipes.ctl.process.supervisor import ProgramSupervisor
 from tests.recipes.tools.ctl.process.host import HOST, supervisor_on
 from tests.recipes.tools.ctl.process.launching import end_of, launched, line_of
 from tests.support.platforms import needs_linux

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from recipes._tools.ctl.process.messages import encode, take_messages
-from recipes._tools.ctl.process.watchdog import NEVER, SupervisedProcess
+from recipes.ctl.process.messages import encode, take_messages
+from recipes.ctl.process.watchdog import NEVER, SupervisedProcess
 
 pytestmark = pytest.mark.slow
 

@@ -20,11 +20,11 @@ from dns.rcode import Rcode
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from recipes._tools.ctl.cli import main
-from recipes._tools.ctl.sidecar.dns import listener, responder
-from recipes._tools.ctl.sidecar.dns.responder import DnsResponder
-from recipes._tools.ctl.sidecar.dns.zone import ServiceZone
-from recipes._tools.ctl.sidecar.resolver import IpAddress
+from recipes.ctl.cli import main
+from recipes.ctl.sidecar.dns import listener, responder
+from recipes.ctl.sidecar.dns.responder import DnsResponder
+from recipes.ctl.sidecar.dns.zone import ServiceZone
+from recipes.ctl.sidecar.resolver import IpAddress
 from recipes.sync import Client
 from recipes.testing import EmbeddedNode
 from tests.recipes.tools.ctl.sidecar.daemons import SECONDS, Daemons, addresses

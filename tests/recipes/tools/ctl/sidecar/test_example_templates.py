@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes._tools.ctl.cli import main
+from recipes.ctl.cli import main
 from recipes.sync import Client, Delete, Put
 from recipes.testing import EmbeddedNode
 from tests.recipes.tools.ctl.sidecar import traffic

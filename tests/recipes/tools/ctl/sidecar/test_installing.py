@@ -11,9 +11,9 @@ import pytest
 
 from kvserver.system import file_lock
 from kvserver.system.file_lock import try_lock_temporary
-from recipes._tools.ctl.sidecar.template import installing
-from recipes._tools.ctl.sidecar.template.installing import InstallError, install
-from recipes._tools.ctl.sidecar.template.targets import TargetFile
+from recipes.ctl.sidecar.template import installing
+from recipes.ctl.sidecar.template.installing import InstallError, install
+from recipes.ctl.sidecar.template.targets import TargetFile
 
 
 @pytest.fixture

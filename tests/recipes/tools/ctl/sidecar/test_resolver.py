@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from recipes._tools.ctl.sidecar import resolver
+from recipes.ctl.sidecar import resolver
 from tests.recipes.tools.ctl.sidecar.conftest import Hosts
 from tests.recipes.tools.ctl.sidecar.daemons import SECONDS
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, Put, Session
-from recipes._tools.ctl.sidecar import view as module
-from recipes._tools.ctl.sidecar.view import Changes, Selection, StableView
 from recipes.client.transport.store_identity import StoreChange, StoreIdentity
+from recipes.ctl.sidecar import view as module
+from recipes.ctl.sidecar.view import Changes, Selection, StableView
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.tools.ctl.sidecar import outage
 from tests.recipes.tools.ctl.sidecar.daemons import SECONDS

@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any
 
 from recipes import Client, Service, sync
-from recipes._tools.ctl.cli import main
 from recipes.config.internals import keys_read_by
 from recipes.config.keys import readers_prefix
+from recipes.ctl.cli import main
 from recipes.service.worker_info import read_workers
 from tests.support.waiting import eventually
 

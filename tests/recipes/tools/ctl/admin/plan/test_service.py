@@ -112,7 +112,7 @@ async def test_calls_that_do_not_fit_the_signature_are_dead_lettered(site):
 
 
 async def test_large_backlog_is_sampled_beyond_its_head(site, monkeypatch):
-    monkeypatch.setattr("recipes._tools.ctl.admin.plan.sample.SAMPLE_ITEMS", 25)
+    monkeypatch.setattr("recipes.ctl.admin.plan.sample.SAMPLE_ITEMS", 25)
     await Queue(site.kv, "shop.mail").put_many([{"to": "ann"}] * 40 + [{"\x1b[2J": 1}] * 40)
     assert 0 < (await site.plan(worker(site), code=7))["jobs_invalid"]["count"] < 25
     _, text, _ = await site.kvctl("plan", TARGET)

@@ -189,6 +189,6 @@ async def test_failure_of_a_check_that_only_warns_does_not_fail_the_plan(site, m
     async def fail(_):
         raise error
 
-    monkeypatch.setattr("recipes._tools.ctl.admin.plan.settings.configuration_keys", fail)
+    monkeypatch.setattr("recipes.ctl.admin.plan.settings.configuration_keys", fail)
     await site.plan(reader(site, Old), code=0)
     assert site.unchecked == {KEYS: reason}

@@ -199,7 +199,7 @@ async def test_only_a_declared_count_is_planned_to_delete_a_backlog(site, monkey
     async def long_backlog(client, keys):
         return replace(await read_state(client, keys), messages=150_000)
 
-    monkeypatch.setattr("recipes._tools.ctl.admin.plan.retention.read_state", long_backlog)
+    monkeypatch.setattr("recipes.ctl.admin.plan.retention.read_state", long_backlog)
     with_age = site.service()
     with_age.topic("sales", keep_seconds=86_400)
     assert (await site.plan(with_age, code=0), site.unchecked) == ({}, {})
@@ -238,7 +238,7 @@ async def test_explicit_replay_warns_only_beside_a_removed_group(site):
 
 @pytest.mark.parametrize("options", [{}, {"match": "kind"}], ids=["plain", "match"])
 async def test_changed_model_is_checked_against_the_newest_messages(site, monkeypatch, options):
-    monkeypatch.setattr("recipes._tools.ctl.admin.plan.newest_messages.NEWEST_MESSAGES", 3)
+    monkeypatch.setattr("recipes.ctl.admin.plan.newest_messages.NEWEST_MESSAGES", 3)
     await publish(site, "placed", "placed", "placed", "placed")
     await handle(site, subscriber(site, Sale, **options), 4)
     svc = subscriber(site, SaleWithCurrency, **options)
@@ -257,7 +257,7 @@ async def test_changed_model_is_checked_against_the_newest_messages(site, monkey
 
 async def test_first_match_loses_no_event_if_the_publishers_are_deployed_first(site, monkeypatch):
     """Follows the plan's advice, and the steps for a new event type in "Change a running system"."""
-    monkeypatch.setattr("recipes._tools.ctl.admin.plan.newest_messages.NEWEST_MESSAGES", 1)
+    monkeypatch.setattr("recipes.ctl.admin.plan.newest_messages.NEWEST_MESSAGES", 1)
     with_default = create_model("Placed", kind=(Literal["placed"], "placed"))
     old = subscriber(site, create_model("Placed"))
     new = subscriber(site, with_default, Paid, match="kind")

@@ -1,0 +1,75 @@
+"""The event loop of the library's threads, which the application's exceptions and mocks must not stop."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+import threading
+import time
+from functools import cached_property
+
+from kvserver.system.clock import real_monotonic
+from recipes._runtime.busy_handlers import BusyHandlers
+from recipes._runtime.loggers import get_logger
+
+logger = get_logger(__name__)
+
+RESTART_SECONDS = 0.05
+"""The backoff before a failed loop resumes, because the cause may persist."""
+
+if sys.platform == "win32":
+    _PlatformLoop = asyncio.ProactorEventLoop
+else:
+    _PlatformLoop = asyncio.SelectorEventLoop
+
+
+class Resilient(asyncio.BaseEventLoop):
+    """A mixin for a loop that runs until it is stopped, and whose wakeup lets a caller's interrupt through."""
+
+    _csock: socket.SocketType | None
+    _ssock: socket.socket | None
+
+    # Bound at import, because a test may mock it for its own code.
+    _sleep = staticmethod(time.sleep)
+
+    @cached_property
+    def busy_handlers(self) -> BusyHandlers:
+        """The log records that wait for a handler. Loggers recognize the library's loops by this attribute."""
+        return BusyHandlers(logger, self._release_handler)
+
+    def _release_handler(self, lock: threading.RLock) -> None:
+        lock.release()
+
+    def time(self) -> float:
+        # A test that mocks or freezes `time.monotonic` would otherwise stall every timer, including lease renewals.
+        return real_monotonic()
+
+    def run_until_stopped(self) -> None:
+        """Like ``run_forever``, but resume after an exception. Clients and leases cannot move to another loop."""
+        while True:
+            try:
+                self.run_forever()
+            except BaseException:
+                logger.exception("the recipes' event loop was interrupted by an exception; resuming it")
+                self._sleep(RESTART_SECONDS)
+            else:
+                return
+
+    def _write_to_self(self) -> None:
+        """Wake the loop. asyncio ignores every ``OSError`` here, including the ``TimeoutError`` of a signal handler."""
+        wakeup = self._csock
+        if wakeup is None:
+            return
+        try:
+            wakeup.send(b"\0")
+        except BlockingIOError:
+            return  # the buffer is full of earlier wakeups
+        except OSError:
+            is_closing = self._ssock is None or self._ssock.fileno() < 0
+            if not is_closing:
+                raise
+
+
+class ResilientLoop(Resilient, _PlatformLoop):
+    """The platform's default loop."""

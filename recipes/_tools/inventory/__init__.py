@@ -1,7 +1,0 @@
-"""Read-only views of what the recipes store, for ``kvctl`` and the console.
-
-There is one module per recipe. Its functions take a client in the application's namespace and use the recipe's own key
-layout and record formats. Anything that writes belongs in :mod:`recipes._tools.operations`.
-
-Start with ``catalog.py``.
-"""

@@ -1,0 +1,119 @@
+"""Parses a topic's newest messages with a subscription's model, because its publishers will send more like them.
+
+A healthy group has no waiting messages that could show a mismatch. But every topic may have an invalid message, so
+this is a warning only if the release is known to change the model, and the deployed one has not dead-lettered the
+message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from recipes.client.client import Client
+from recipes.client.txn import Get
+from recipes.client.types import KeyValue
+from recipes.ctl.admin.plan.findings import Finding, Plan, listed
+from recipes.ctl.admin.plan.handlers import Deployed, HandlerId
+from recipes.ctl.admin.plan.ignored_fields import IgnoredFields
+from recipes.ctl.admin.plan.sample import READ_ITEMS, Sample
+from recipes.pubsub.consumer_group.layout import read_created_group, shard_finder
+from recipes.pubsub.keys import TopicKeys, prefix_span
+from recipes.pubsub.subscriber import Message, to_message
+from recipes.service.topics.subscription import MessageParser
+from recipes.service.topics.subscription_record import BroadcastSubscription, Subscription
+
+NEWEST_MESSAGES = 100
+
+
+async def check_newest(
+    plan: Plan, client: Client, subscription: Subscription | BroadcastSubscription, deployed: Deployed
+) -> None:
+    """Warn if the newest messages do not fit. The waiting ones are left to the check of the group."""
+    keys = TopicKeys(subscription.name)
+    described = subscription.describe()
+    subject = str(HandlerId.of(described))
+    before = [one.get("models") for one in deployed.get(HandlerId.of(described), ())]
+    may_be_changed = described.get("models") not in before
+    # Older records name no model. Only workers record their broadcasts, so an unlisted one may not be new.
+    is_comparable = bool(deployed) and None not in before if isinstance(subscription, Subscription) else any(before)
+    is_changed = is_comparable and may_be_changed
+
+    start, end = prefix_span(keys.name) if subscription.is_prefix else keys.span()
+    newest: Sequence[KeyValue] = list(
+        await client.range(start, range_end=end, sort_by="mod", descending=True, limit=NEWEST_MESSAGES, keys_only=True)
+    )
+    if not newest and is_changed and any(before):
+        plan.skip(f"the model of {subject}", "it has changed, and the topic has no message to validate")
+    if before and may_be_changed:
+        await _check_fields(plan, client, keys, subscription, newest)
+    if isinstance(subscription, Subscription):
+        newest = await _accepted_before(client, keys, subscription, newest)
+
+    def validate(item: KeyValue) -> None:
+        message = to_message(keys, item)
+        if (parser := _parser_for(subscription, message)) is not None:
+            parser.parse(message)
+
+    sample = Sample(is_partial=False)
+    await sample.read(client, [item.raw_key for item in newest], validate)
+    if not sample.invalid:
+        return
+    effect = f"its model rejects {sample.invalid:,} of {sample.counted('recent message')} ({sample.error})"
+    if is_changed:
+        remedy = "Make the model accept them, for example with a default for a new field, or update the publishers."
+        if sample.lacks_kind:
+            remedy = "Deploy the publishers first, so that every message has the field that match= names."
+        plan.warn(Finding("newest_messages_invalid", subject, effect, remedy, count=sample.invalid))
+    else:
+        plan.skip(f"the model of {subject}", f"{effect}, and no record shows that an earlier release accepts them")
+
+
+def _parser_for(subscription: Subscription | BroadcastSubscription, message: Message) -> MessageParser | None:
+    router = subscription.router if isinstance(subscription, Subscription) else None
+    return subscription.parser if router is None else router().parser_for(message)
+
+
+async def _check_fields(
+    plan: Plan,
+    client: Client,
+    keys: TopicKeys,
+    subscription: Subscription | BroadcastSubscription,
+    newest: Sequence[KeyValue],
+) -> None:
+    """Name the fields that the model ignores. A renamed field with a default is valid, but has lost its value."""
+    ignored = IgnoredFields(partial(_parser_for, subscription))
+    raw_keys = [item.raw_key for item in newest]
+    await Sample(is_partial=False).read(client, raw_keys, lambda item: ignored.add(to_message(keys, item)))
+    subject = f"the fields of {HandlerId.of(subscription.describe())}"
+    if ignored.names:
+        reason = (
+            f"this release would ignore {listed(ignored.names)} in recent messages, which the previous one may read"
+        )
+        plan.skip(subject, reason)
+    elif not ignored.is_complete:
+        plan.skip(subject, "the plan cannot tell whether this release still reads every field of recent messages")
+
+
+async def _accepted_before(
+    client: Client, keys: TopicKeys, subscription: Subscription, newest: Sequence[KeyValue]
+) -> list[KeyValue]:
+    """Leave out the messages that wait for the group, that it has dead-lettered, or that are older than it."""
+    layout = await read_created_group(client, keys, subscription.group)
+    if layout is None:
+        return [] if subscription.options.replay else list(newest)
+    shard_of = shard_finder(keys, len(layout.shards))
+    handled = [
+        item
+        for item in (newest if layout.shards else ())
+        if item.mod_revision > layout.start
+        and layout.shards[shard_of(item.raw_key)].has_handled(item.mod_revision, keys.message_id(item.key))
+    ]
+    dead_letters, _, _ = keys.dead_letters(subscription.group)
+    accepted = []
+    for first in range(0, len(handled), READ_ITEMS):
+        items = handled[first : first + READ_ITEMS]
+        reads = [Get(dead_letters + item.key.removeprefix(keys.messages), count_only=True) for item in items]
+        found = await client.txn(then=reads)
+        accepted += [item for index, item in enumerate(items) if not found.range(index).count]
+    return accepted

@@ -1,0 +1,47 @@
+"""``queue pause`` and ``queue resume``."""
+
+from __future__ import annotations
+
+from recipes.client.client import Client
+from recipes.ctl.admin.namespaces import warn_of_unknown_queue
+from recipes.ctl.core.application import connected, print_json
+from recipes.ctl.core.exit_codes import bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.jobs.queue.pause import pause_queue, resume_queue
+from recipes.jobs.queue.store import QueueStore
+
+
+def pause(invocation: Invocation) -> None:
+    """Stop a queue's consumers from claiming items."""
+    name = _queue_name(invocation)
+
+    async def write(client: Client) -> None:
+        store = QueueStore(client, name)
+        earlier = await pause_queue(store)
+        text = "paused" if earlier is None else f"already {earlier.description}"
+        _report(invocation, name, text, is_paused=True, has_changed=earlier is None)
+
+    warn_of_unknown_queue(invocation, name)
+    connected(invocation, write)
+
+
+def resume(invocation: Invocation) -> None:
+    """Let a queue's consumers claim items again."""
+    name = _queue_name(invocation)
+    was_paused = connected(invocation, lambda client: resume_queue(QueueStore(client, name)))
+    if not was_paused:
+        warn_of_unknown_queue(invocation, name)
+    _report(invocation, name, "resumed" if was_paused else "was not paused", is_paused=False, has_changed=was_paused)
+
+
+def _report(invocation: Invocation, name: str, text: str, *, is_paused: bool, has_changed: bool) -> None:
+    if invocation.printer().name == "json":
+        print_json(invocation, {"queue": name, "paused": is_paused, "changed": has_changed})
+    else:
+        invocation.line(f"{name}: {text}")
+
+
+def _queue_name(invocation: Invocation) -> str:
+    if len(invocation.words) != 1:
+        raise bad_args(f"queue {invocation.command.name} takes one queue name")
+    return invocation.words[0]

@@ -1,0 +1,104 @@
+"""Line-based diffs. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Literal, TypeAlias
+
+from recipes._runtime.alignment import common_ends, differences
+from recipes.ctl.console.formatting import many
+from recipes.ctl.console.values import full_text, hexadecimal
+from recipes.ctl.inventory.summaries import as_text
+
+Sign: TypeAlias = Literal["+", "-", " ", "…"]
+
+CONTEXT_LINES = 3
+LINES_MAX = 10_000
+"""A longer diff ends with the number of lines that it omits."""
+
+LINE_CHARS_MAX = 1000
+CONTEXT_CHARS = 60
+"""Of a line that is longer than the maximum, the diff shows only the changed part with this much context."""
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """A line of a diff.
+
+    Attributes:
+        sign: ``+`` for added, ``-`` for removed, a space for unchanged, ``…`` for omitted lines.
+        text: The line.
+    """
+
+    sign: Sign
+    text: str
+
+
+def compare(old: str, new: str) -> list[Line]:
+    """Return a diff with context lines, or an empty list if the texts are equal.
+
+    >>> [line.sign + line.text for line in compare("a\\nb\\nc", "a\\nB\\nc")]
+    [' a', '-b', '+B', ' c']
+    """
+    if old == new:
+        return []
+    found = list(_lines(_split(old), _split(new)))
+    if len(found) > LINES_MAX:
+        found[LINES_MAX:] = [Line("…", f"and {many(len(found) - LINES_MAX, 'more line')}")]
+    return found or [Line("…", "only the line endings differ")]
+
+
+def _split(text: str) -> list[str]:
+    lines = re.split(r"\r?\n", text)
+    return lines if lines[-1] else lines[:-1]
+
+
+def _lines(before: Sequence[str], after: Sequence[str]) -> Iterator[Line]:
+    place = 0
+    has_changes = False
+    for gone, come in differences(before, after):
+        same = before[place : gone.start]
+        head = same[:CONTEXT_LINES] if has_changes else []
+        rest = same[len(head) :]
+        yield from _context(head)
+        if len(rest) > CONTEXT_LINES:
+            yield Line("…", "")
+        yield from _context(rest[-CONTEXT_LINES:])
+        removed = [before[index] for index in gone]
+        added = [after[index] for index in come]
+        for index in range(min(len(removed), len(added))):
+            removed[index], added[index] = _changed_parts(removed[index], added[index])
+        yield from (Line("-", text) for text in removed)
+        yield from (Line("+", text) for text in added)
+        place = gone.stop
+        has_changes = True
+    if has_changes:
+        yield from _context(before[place : place + CONTEXT_LINES])
+
+
+def _context(texts: Sequence[str]) -> Iterator[Line]:
+    return (Line(" ", text if len(text) <= LINE_CHARS_MAX else f"{text[:CONTEXT_CHARS]}…") for text in texts)
+
+
+def _changed_parts(old: str, new: str) -> tuple[str, str]:
+    """Return two versions of a line. If they are long, omit most of what they share at both ends."""
+    if max(len(old), len(new)) <= LINE_CHARS_MAX:
+        return old, new
+    head, tail = (max(0, shared - CONTEXT_CHARS) for shared in common_ends(old, new))
+    opening, closing = "…" if head else "", "…" if tail else ""
+    return opening + old[head : len(old) - tail] + closing, opening + new[head : len(new) - tail] + closing
+
+
+def compare_values(old: bytes | None, new: bytes | None) -> list[Line]:
+    """Return the diff of two values of a key, formatted if that shows their difference. None means an absent key."""
+    before, after = old or b"", new or b""
+    if before == after:
+        return []
+    return compare(full_text(before), full_text(after)) or compare(_unformatted(before), _unformatted(after))
+
+
+def _unformatted(value: bytes) -> str:
+    text = as_text(value)
+    return hexadecimal(value) if text is None else text

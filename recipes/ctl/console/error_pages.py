@@ -1,0 +1,87 @@
+"""The pages that answer a request which has failed, or whose sender must sign in."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvserver.errors import Code
+from recipes._runtime.error_classification import is_definite_failure, needs_sign_in
+from recipes.ctl.console.request_context import Page, RequestContext, Route
+from recipes.ctl.console.urls import Query, RequestError
+from recipes.errors import ClientError, OutcomeUnknownError, RecipeError, is_outage
+
+
+def requires_sign_in(error: BaseException | None) -> bool:
+    """Return whether the cluster has rejected a request because the user must sign in."""
+    return isinstance(error, ClientError) and needs_sign_in(error.message)
+
+
+async def form_again(route: Route, ctx: RequestContext, error: RequestError | RecipeError) -> Page:
+    """Return the page of a form whose action has failed, with the user's input and the reason."""
+    failure = error_page(error, 500)
+    text = str(failure.values["text"])
+    problem = text if isinstance(error, RequestError) else f"{failure.title}: {text}"
+    if route.show_draft is not None:
+        return replace(route.show_draft(ctx), problem=problem, status=failure.status)
+    retry = replace(failure, values={"text": text, "fields": ctx.form.items()})
+    if failure.status == 503:
+        return retry
+    try:
+        return replace(await route.show(ctx), problem=problem, status=failure.status)
+    except (RequestError, RecipeError):
+        # The form's own page cannot be shown either. The first error is the one that the user needs to know.
+        return retry
+
+
+def sign_in_page(
+    address: str, *, form: Query | None = None, user: str = "", problem: str = "", again: bool = False
+) -> Page:
+    """Return the sign-in page.
+
+    Args:
+        address: The URL to continue to.
+        form: A pending form to resubmit after the sign-in.
+        user: The user name to prefill.
+        problem: The error of the previous attempt.
+        again: Whether the user was signed in before.
+    """
+    kept = "" if form is None else form.encode()
+    values = {"next": address, "form": kept, "user": user, "problem": problem, "again": again}
+    return Page("sign_in.html", "Sign in", values, status=401)
+
+
+def error_page(error: BaseException | None, status: int) -> Page:
+    """Return the error page for an exception or a status code."""
+    heading = "Request failed"
+    text = "Internal error. See the console's log."
+    if isinstance(error, RequestError):
+        text = str(error)
+        status = error.status
+    elif isinstance(error, OutcomeUnknownError):
+        heading = "The change may or may not have been made"
+        text = error.message
+        status = 503
+    elif isinstance(error, ClientError) and is_outage(error):
+        heading = "The cluster is unreachable"
+        text = error.message
+        status = 503
+    elif isinstance(error, ClientError) and error.code == Code.PERMISSION_DENIED:
+        heading = "Permission denied"
+        status = 403
+        text = "None of your roles allows this. See Users for your permissions."
+        if advice := error.message.partition("permission denied: ")[2]:
+            text += f" {advice[0].upper()}{advice[1:]}"
+    elif isinstance(error, ClientError):
+        heading = "The cluster rejected the request"
+        text = error.message
+        status = 409 if is_definite_failure(error.code, error.message) else 502
+    elif isinstance(error, RecipeError):
+        text = str(error)
+        status = 409
+    elif status == 404:
+        heading = "Page not found"
+        text = "The URL may be mistyped, or the page may have moved."
+    elif status == 403:
+        heading = "This form has expired"
+        text = "Reload the page and try again. Nothing was changed."
+    return Page("message.html", heading, {"text": text, "fields": []}, status=status)

@@ -1,0 +1,247 @@
+"""Configuration pages: the active version, feature flags, the change history and canary rollouts."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+
+from recipes._runtime.arguments import author
+from recipes.config.documents.document import format_of
+from recipes.config.documents.history import Action, ConfigVersion
+from recipes.config.documents.rollout import StagedRelease, describe_outdated, describe_reach
+from recipes.config.internals import kept_version
+from recipes.config.json_schema.bases import dependents_in
+from recipes.config.reader import HISTORY_VERSIONS
+from recipes.config.reporting.reports import ConfigRefusal
+from recipes.config.reporting.status import notes_on
+from recipes.config.store import ConfigStore
+from recipes.config.tools.in_place_store import InPlaceStore
+from recipes.config.tools.processes import ProcessList
+from recipes.config.tools.stored_bases import merged_view
+from recipes.ctl.console.confirmation import ask
+from recipes.ctl.console.diff import Line, compare
+from recipes.ctl.console.formatting import many, readable
+from recipes.ctl.console.jsontext import pretty_print
+from recipes.ctl.console.pages.flags import read_flags, requested_change
+from recipes.ctl.console.pagination import paged
+from recipes.ctl.console.request_context import Done, Page, RequestContext, WatchTarget
+from recipes.ctl.console.urls import RequestError
+from recipes.ctl.inventory.configurations import below, locate
+from recipes.ctl.inventory.key_classifier import RecipeKind
+
+VERSIONS = 20
+IN_USE_MAX = 3
+"""The maximum number of fallback documents shown when processes rejected the active version."""
+
+REFUSAL_SECONDS = 1.0
+"""How long to wait for instances to reject a new version before redirecting."""
+
+
+async def show(ctx: RequestContext) -> Page:
+    """Show all configurations, or one with its history."""
+    key = ctx.query.text("key")
+    if not key:
+        live = await ctx.session.live.current()
+        live.check()
+        names = [one.name for one in live.catalog.all(RecipeKind.CONFIGURATION)]
+        keys, pager = paged(ctx, below(ctx.namespace, names))
+        listed = {"found": await locate(ctx.recipes, keys), "pager": pager, "is_looking": not live.tried.is_set()}
+        return Page("configurations.html", "Configurations", listed, every=10.0 if live.tried.is_set() else 1.0)
+    store = store_of(ctx)
+    # An entry of the history can hold two versions.
+    newer = min(ctx.query.number("newer"), 2 * HISTORY_VERSIONS)
+    current, history, staged, refusals = await asyncio.gather(
+        store.current(), _history(store, newer + VERSIONS), store.staged(), store.refusals()
+    )
+    listing = ProcessList(store)
+    processes = await listing.read()
+    readers = sorted((one.status for one in processes), key=lambda one: one.state in ("current", "canary"))
+    merged = await merged_view(store)
+    listed_readers, pager = paged(ctx, readers)
+    details: dict[str, object] = {
+        "key": key,
+        "is_tree": ctx.query.text("tree"),
+        "current": current,
+        "document": None if current is None else pretty_print(store.show(current)),
+        "history": history[newer : newer + VERSIONS],
+        "changes": _changes(history),
+        "newer": newer,
+        "older": newer + VERSIONS if len(history) > newer + VERSIONS else 0,
+        "staged": staged,
+        "rejections": _rejections(refusals),
+        "rejecting": sum(current is not None and one.version == current.version for one in refusals),
+        "in_use": await _in_use(store, refusals),
+        "readers": listed_readers,
+        "pager": pager,
+        "states": Counter(one.report.status.state for one in processes),
+        "reader_notes": [
+            *notes_on(readers, key=key, is_tree=bool(ctx.query.text("tree")), namespace=ctx.namespace),
+            *listing.notes,
+        ],
+        "lines": [] if staged is None else _canary_diff(store, current, staged),
+        "flags": read_flags(merged),
+        "merged": merged,
+        "is_base": bool(dependents_in(merged.schema)),
+        "outdated": _outdated(store, current, staged),
+        "reach": "" if staged is None else describe_reach(await store.reached()),
+    }
+    old = ctx.query.number("old")
+    if old:
+        try:
+            before, after = await asyncio.gather(store.version(old), store.version(ctx.query.number("new")))
+        except LookupError as error:
+            raise RequestError(str(error.args[0]), 404) from None
+        details["compared"] = compare(pretty_print(store.show(before)), pretty_print(store.show(after, before)))
+        details["before"] = before
+        details["after"] = after
+    readable_bases = [layer.store.key for layer in merged.layers[:-1] if not layer.is_denied]
+    of_bases = (target for base in readable_bases for target in _follows_document(ctx, base))
+    return Page("configuration.html", key, details, (*follows(ctx, key), *of_bases))
+
+
+async def _history(store: ConfigStore, rows: int) -> list[ConfigVersion]:
+    """Return the newest entries, and further ones up to the version that was active before them."""
+    limit = rows + 1
+    while len(history := await store.history(limit=limit)) == limit and not any(one.in_force for one in history[rows:]):
+        limit += VERSIONS
+    return history
+
+
+def _changes(history: Sequence[ConfigVersion]) -> dict[int, tuple[int, int]]:
+    """Return for each entry the version that its instances left, and the one that they got."""
+    changes = {}
+    active = 0
+    for entry in reversed(history):
+        if active:
+            is_abort = entry.action is Action.ABORT
+            changes[entry.version] = (entry.version, active) if is_abort else (active, entry.version)
+        if entry.in_force:
+            active = entry.version
+    return changes
+
+
+def _outdated(store: ConfigStore, current: ConfigVersion | None, staged: StagedRelease | None) -> str:
+    """Return why the canary rollout cannot be promoted, or ""."""
+    if staged is None or staged.base == (0 if current is None else current.version):
+        return ""
+    return f"It cannot be promoted: {readable(describe_outdated(store.key))}."
+
+
+def _canary_diff(store: ConfigStore, current: ConfigVersion | None, staged: StagedRelease) -> list[Line]:
+    canary = ConfigVersion(staged.version, Action.STAGE, staged.document, secrets=staged.secrets)
+    before = "" if current is None else store.show(current)
+    return compare(pretty_print(before), pretty_print(store.show(canary, current)))
+
+
+def _rejections(refusals: Sequence[ConfigRefusal]) -> dict[tuple[int, int | None, str], Counter[str]]:
+    """Count the processes of each instance by the rejected version, the version in use and the reason."""
+    grouped: defaultdict[tuple[int, int | None, str], Counter[str]] = defaultdict(Counter)
+    for one in refusals:
+        place = f"{one.instance}, service {one.service}" if one.service else one.instance
+        grouped[one.version, one.using, one.reason.rstrip(".")][place] += 1
+    return grouped
+
+
+async def _in_use(store: ConfigStore, refusals: Sequence[ConfigRefusal]) -> dict[int, str]:
+    """Return the documents that processes use instead of the active one, by version."""
+    versions = Counter(one.using for one in refusals if one.using).most_common(IN_USE_MAX)
+    kept = await asyncio.gather(*(kept_version(store, version) for version, _ in versions))
+    return {entry.version: pretty_print(store.show(entry)) for entry in kept if entry is not None}
+
+
+def follows(ctx: RequestContext, key: str) -> tuple[WatchTarget, ...]:
+    """Return the watch targets for a configuration and its auxiliary keys."""
+    if ctx.query.text("tree"):
+        return ctx.below(f"{key}/"), ctx.below(f"{key}@")
+    return _follows_document(ctx, key)
+
+
+def _follows_document(ctx: RequestContext, key: str) -> tuple[WatchTarget, ...]:
+    return WatchTarget(ctx.below(key).key, prefix=False), ctx.below(f"{key}@")
+
+
+def store_of(ctx: RequestContext) -> ConfigStore:
+    """Return the store of the configuration named in the URL.
+
+    Raises:
+        RequestError: The key is not a valid configuration key.
+    """
+    key = ctx.query.text("key")
+    is_tree = bool(ctx.query.text("tree"))
+    try:
+        return ConfigStore(ctx.recipes, key, tree=is_tree, format=None if is_tree else format_of(key))
+    except ValueError as error:
+        raise RequestError(str(error)) from None
+
+
+async def snapshot_of(ctx: RequestContext) -> InPlaceStore:
+    """Return a store whose reads agree with each other, and whose next write fails if what they gave has changed."""
+    is_tree = bool(ctx.query.text("tree"))
+    store = InPlaceStore(ctx.recipes, store_of(ctx).key, format=None, tree=is_tree, warn=lambda _: None, dry_run=False)
+    await store.snapshot()
+    return store
+
+
+def who(ctx: RequestContext) -> str:
+    """Return the author to record in the history."""
+    return ctx.session.user or f"{author()} in the console"
+
+
+def address_of(ctx: RequestContext, path: str = "/configurations", **more: int) -> str:
+    """Return the URL of the configuration's page."""
+    return ctx.link(path, key=ctx.query.text("key"), tree=ctx.query.text("tree"), **more)
+
+
+async def publish_result(ctx: RequestContext, version: int, done: str) -> Done:
+    """Return the success message, including any rejections by instances."""
+    refusals = await store_of(ctx).wait_refusals(version, seconds=REFUSAL_SECONDS)
+    text = f"{done} This is version {version}."
+    if refusals:
+        text += f" It was rejected by {many(len(refusals), 'process', 'processes')}: {refusals[0].reason}"
+    return Done(text, address_of(ctx))
+
+
+async def change(ctx: RequestContext) -> Page | Done:
+    """Change a feature flag, or promote or abort a canary rollout."""
+    store = store_of(ctx)
+    if ctx.form.text("flag"):
+        field, value = requested_change(ctx.form)
+        if ctx.form.text("flag") not in read_flags(await merged_view(store)):
+            raise RequestError("This feature flag no longer exists.", 404)
+        done = f"{field} to {json.dumps(value).removesuffix('.0')}"
+        warnings: list[str] = []
+        is_tree = bool(ctx.query.text("tree"))
+        editor = InPlaceStore(ctx.recipes, store.key, format=None, tree=is_tree, warn=warnings.append, dry_run=False)
+        version = await editor.update({field: value}, why=f"set {done}", who=who(ctx))
+        caveats = "".join(f" Warning: {readable(warning)}." for warning in warnings)
+        return await publish_result(ctx, version, f"Set {readable(done)}.{caveats}")
+    if ctx.form.text("do") in ("promote", "abort"):
+        return await _end_rollout(ctx)
+    raise RequestError("Missing or unknown action.")
+
+
+async def _end_rollout(ctx: RequestContext) -> Page | Done:
+    """Promote or abort the canary rollout that the user has seen."""
+    store = await snapshot_of(ctx)
+    staged = await store.staged()
+    if staged is None:
+        return Done("The canary rollout had already ended. Nothing was changed.", address_of(ctx))
+    if ctx.form.text("do") == "abort":
+        if ctx.form.number("canary") != staged.version:
+            return Done("The canary rollout has changed, so it was not aborted. Check it again.", address_of(ctx))
+        await store.abort(who=who(ctx))
+        return Done("The canary rollout was aborted. Its instances return to the active version.", address_of(ctx))
+    current = await store.current()
+    if outdated := _outdated(store, current, staged):
+        return Done(f"The canary rollout is unchanged. {outdated}", address_of(ctx))
+    question = ask(
+        ctx,
+        f"Promote the canary rollout of {readable(store.key)} to all instances?",
+        f"Every instance applies version {staged.version}, by {readable(staged.who)}, almost immediately:",
+        button="Promote to all",
+        seen=str(staged.version),
+        lines=_canary_diff(store, current, staged),
+    )
+    return question or await publish_result(ctx, await store.promote(who=who(ctx)), "Promoted to all instances.")

@@ -1,0 +1,110 @@
+"""Queue pages: item counts, claims and dead letters."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from recipes.ctl.console.confirmation import SEEN, ask, is_confirmed
+from recipes.ctl.console.formatting import many, readable
+from recipes.ctl.console.pages.jobs import valid_arguments, with_previews
+from recipes.ctl.console.pagination import cursor_pager, paged
+from recipes.ctl.console.recipe_alerts import elsewhere
+from recipes.ctl.console.request_context import Done, Page, RequestContext
+from recipes.ctl.console.revision_ages import ages
+from recipes.ctl.console.urls import RequestError
+from recipes.ctl.inventory.alerts.queue_causes import causes, last_error, retrying
+from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.leases import lease_ttls
+from recipes.ctl.inventory.queue_activity import read_states
+from recipes.ctl.inventory.queues import claims, queue_names
+from recipes.ctl.operations.jobs import discard_dead, run_retries_now
+from recipes.jobs.queue.keys import DEAD, QUEUES
+from recipes.jobs.queue.listing import read_page
+from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue
+from recipes.jobs.queue.store import QueueStore
+
+
+async def show(ctx: RequestContext) -> Page:
+    """Show all queues, or one queue with its claims and dead letters."""
+    name = ctx.query.text("queue")
+    if not name:
+        names, pager = paged(ctx, await queue_names(ctx.recipes))
+        states = await read_states(ctx.recipes, names)
+        listed = {
+            "queues": [(name, state, list(causes(name, state))) for name, state in states.items()],
+            "retrying": retrying,
+            "last_error": last_error,
+            "now": time.time(),
+            "pager": pager,
+            "elsewhere": [] if states else await elsewhere(ctx, RecipeKind.QUEUE),
+        }
+        return Page("queues.html", "Queues", listed, (ctx.below(QUEUES),), every=5.0)
+    with valid_arguments():
+        return await _show_queue(ctx, QueueStore(ctx.recipes, name))
+
+
+async def _show_queue(ctx: RequestContext, store: QueueStore) -> Page:
+    name = store.name
+    after = ctx.query.text("after")
+    states, dead, claimed = await asyncio.gather(
+        read_states(ctx.recipes, [name]),
+        read_page(store, state="dead", after=after, limit=DEAD_ITEMS_MAX),
+        claims(ctx.recipes, name),
+    )
+    if after and not dead.jobs:  # the page has become empty
+        after = ""
+        dead = await read_page(store, state="dead", limit=DEAD_ITEMS_MAX)
+    if name not in states:
+        raise RequestError(f"You may read only a part of queue {readable(name)}.")
+    state = states[name]
+    details = {
+        "pager": cursor_pager(ctx, len(dead.jobs), state.counts.dead, dead.cursor, is_first=not after),
+        "after": after,
+        "queue": name,
+        "state": state,
+        "counts": state.counts,
+        "causes": [cause for cause in causes(name, state) if cause.name != "paused"],
+        "retrying": retrying(state),
+        "last_error": last_error(state),
+        "dead": [(job.stored.to_item(), shown, job.dead_at) for job, shown in await with_previews(dead.jobs)],
+        "claimed": claimed,
+        "ages": await ages(ctx, (claim.revision for claim in claimed)),
+        "lives": await lease_ttls(ctx.recipes, (claim.lease_id for claim in claimed)),
+    }
+    return Page("queue.html", name, details, (ctx.below(store.base),), every=5.0)
+
+
+async def change(ctx: RequestContext) -> Page | Done:
+    """Retry or drop dead letters, or run the waiting retries now."""
+    name = ctx.query.text("queue")
+    form = ctx.form
+    with valid_arguments():
+        queue = Queue(ctx.recipes, name)
+    after = ctx.query.text("after")
+    address = ctx.link("/queues", queue=name, after=after, **{"from": ctx.query.text("from")})
+    if "run" in form:
+        count = await run_retries_now(QueueStore(ctx.recipes, name))
+        return Done(f"{many(count, 'retry is', 'retries are')} due now in {readable(name)}.", address)
+    if "retry" in form:
+        item = form.text("retry")
+        count = await queue.retry(*([item] if item else []))
+        return Done(f"{many(count, 'item')} requeued in {readable(name)}.", address)
+    wanted = form.text("drop")
+    store = QueueStore(ctx.recipes, name)
+    # Jobs that fail after the question are kept. Asking again instead might never end on a busy queue.
+    dead = await ctx.recipes.range(store.base + DEAD, prefix=True, count_only=True)
+    to_type = "" if wanted else name
+    until = form.number(SEEN) if is_confirmed(ctx, to_type) else dead.revision
+    question = ask(
+        ctx,
+        "Drop this item?" if wanted else f"Drop all dead letters of {readable(name)}?",
+        "It is deleted permanently." if wanted else f"This deletes {many(dead.count, 'item')} permanently.",
+        button="Drop it" if wanted else "Drop them",
+        name=to_type,
+        seen=str(until),
+    )
+    if question is not None:
+        return question
+    count = await discard_dead(store, wanted, until=until)
+    return Done(f"{many(count, 'item')} dropped.", address)

@@ -1,0 +1,119 @@
+"""Renders a :class:`~recipes.ctl.console.request_context.Page` to HTML: the whole page and its live regions.
+
+All values are escaped. Only the templates themselves contain markup.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from base64 import urlsafe_b64encode
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cache, partial
+from pathlib import Path
+
+from tornado.escape import xhtml_escape
+from tornado.template import Loader
+
+from recipes._runtime.kvctl_command import kvctl_command
+from recipes.client.key_ranges import to_bytes
+from recipes.ctl.console import formatting
+from recipes.ctl.console.request_context import Page, RequestContext
+from recipes.ctl.console.urls import BASE64, Argument
+
+FOLDER = Path(__file__).parent
+TOKEN = f"token-{secrets.token_hex(16)}"
+"""Placeholder for the XSRF token in forms. The real token differs in every response, which would make every region look
+changed.
+"""
+
+DIGEST = f"digest-{secrets.token_hex(8)}"
+"""Placeholder for the page's digest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rendered:
+    """A rendered page.
+
+    Attributes:
+        html: The whole page.
+        regions: The live regions, by name.
+        digest: A hash of the live regions, or "" if there are none.
+    """
+
+    html: str
+    regions: dict[str, str]
+    digest: str
+
+
+@cache
+def _loader() -> Loader:
+    return Loader(str(FOLDER / "templates"))
+
+
+@cache
+def static_address(name: str) -> str:
+    """Return the URL of a static file, with a content hash so that browsers can cache it."""
+    digest = hashlib.sha256((FOLDER / "static" / name).read_bytes()).hexdigest()[:12]
+    return f"/static/{name}?v={digest}"
+
+
+def time_tag(when: str | int) -> str:
+    """Return a ``<time>`` element for an ISO or Unix time, which the script localizes. Other input is escaped."""
+    try:
+        moment = datetime.fromisoformat(when) if isinstance(when, str) else datetime.fromtimestamp(when, UTC)
+    except (ValueError, OverflowError, OSError):
+        return xhtml_escape(formatting.readable(str(when)))
+    return f'<time datetime="{moment.isoformat()}">{formatting.moment(moment)}</time>'
+
+
+def hidden(**arguments: Argument) -> str:
+    """Return hidden form fields that are equivalent to these query arguments."""
+    fields = []
+    for name, value in arguments.items():
+        raw = to_bytes(str(value) if isinstance(value, int) else value or b"")
+        text = raw.decode(errors="replace")
+        if text.encode() != raw or not text.isprintable():  # a form field cannot hold such a key
+            name, text = f"{name}{BASE64}", urlsafe_b64encode(raw).decode()
+        if text:
+            fields.append(f'<input type="hidden" name="{xhtml_escape(name)}" value="{xhtml_escape(text)}">')
+    return "".join(fields)
+
+
+def render(page: Page, ctx: RequestContext, *, notice: str = "") -> Rendered:
+    """Render a page. ``notice`` is the flash message of the previous action."""
+    regions: dict[str, str] = {}
+
+    def region(name: str) -> Callable[[bytes], str]:
+        def wrap(content: bytes) -> str:
+            regions[name] = content.decode()
+            return f'<div id="{name}" class="region">{regions[name]}</div>'
+
+        return wrap
+
+    names: dict[str, object] = {
+        "page": page,
+        "ctx": ctx,
+        "session": ctx.session,
+        "link": ctx.link,
+        "hidden": partial(hidden, **{"in": ctx.namespace}),
+        "kvctl": partial(kvctl_command, namespace=ctx.namespace),
+        "region": region,
+        "static": lambda name: ctx.base + static_address(name),
+        "notice": notice,
+        "token": TOKEN,
+        "digest": DIGEST,
+        "words": formatting,
+        "readable": formatting.readable,
+        "time": time_tag,
+        **page.values,
+    }
+
+    def part(template: str, **values: object) -> str:
+        return _loader().load(template).generate(**{**names, **values}, part=part).decode()
+
+    html = part(page.template)
+    digest = hashlib.sha256("\0".join(regions.values()).encode()).hexdigest()[:16] if regions else ""
+    return Rendered(html.replace(DIGEST, digest), regions, digest)

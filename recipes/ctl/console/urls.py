@@ -1,0 +1,127 @@
+"""Building and parsing URLs. No I/O.
+
+Keys can contain arbitrary bytes, so arguments round-trip even if they are not valid UTF-8.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import urlsafe_b64decode
+from collections.abc import Mapping
+from urllib.parse import parse_qsl, quote_from_bytes
+
+from recipes.client.key_ranges import to_bytes
+
+Argument = str | bytes | int | None
+
+BASE64 = ".base64"
+"""The name suffix of a form field whose binary value is Base64-encoded."""
+
+
+class RequestError(Exception):
+    """An invalid request. The message is shown to the user.
+
+    Attributes:
+        status: The HTTP status.
+    """
+
+    def __init__(self, text: str, status: int = 400) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+def address(path: str, arguments: Mapping[str, Argument]) -> str:
+    r"""Build a URL, omitting arguments that are None or empty.
+
+    >>> address("/keys", {"key": b"app/\xff", "revision": 7, "old": None})
+    '/keys?key=app/%FF&revision=7'
+    """
+    parts = [f"{name}={quote_from_bytes(_raw(value), safe='/:,@')}" for name, value in arguments.items() if value]
+    return path + ("?" + "&".join(parts) if parts else "")
+
+
+def base_path(header: str) -> str | None:
+    """Return the base path in a proxy's prefix header, or None if it is not a plain path.
+
+    >>> base_path("/console/"), base_path(""), base_path("//example.org"), base_path("/a/..")
+    ('/console', '', None, None)
+    """
+    return header.removesuffix("/") if re.fullmatch(r"(/[\w~-][\w.~-]*)*/?", header, re.ASCII) else None
+
+
+def _raw(value: Argument) -> bytes:
+    return to_bytes(str(value) if isinstance(value, int) else value or b"")
+
+
+class Query:
+    r"""Parsed query arguments or form fields.
+
+    >>> query = Query("key=app/%FF&revision=7&old=x")
+    >>> query.raw("key"), query.number("revision"), query.text("missing")
+    (b'app/\xff', 7, '')
+    >>> query.number("old")
+    Traceback (most recent call last):
+    recipes.ctl.console.urls.RequestError: old=x: expected an integer
+    """
+
+    def __init__(self, text: str | bytes) -> None:
+        encoded = text.decode("latin-1") if isinstance(text, bytes) else text
+        try:
+            pairs = parse_qsl(encoded, keep_blank_values=True, errors="surrogateescape", max_num_fields=1000)
+        except ValueError:
+            raise RequestError("The request has too many fields.") from None
+        self._values: dict[str, list[str]] = {}
+        for name, value in pairs:
+            self._values.setdefault(name, []).append(value)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._values
+
+    def items(self) -> list[tuple[str, str]]:
+        """Return all arguments with their values."""
+        return [(name, value) for name, values in self._values.items() for value in values]
+
+    def encode(self) -> str:
+        """Return the arguments as a query string."""
+        return "&".join(
+            f"{quote_from_bytes(to_bytes(name))}={quote_from_bytes(to_bytes(value))}" for name, value in self.items()
+        )
+
+    def names(self) -> list[str]:
+        """Return the names of all arguments."""
+        return list(self._values)
+
+    def text(self, name: str, default: str = "") -> str:
+        """Return an argument as a string. If it is repeated, the last value wins."""
+        return self._values.get(name, [default])[-1]
+
+    def texts(self, name: str) -> list[str]:
+        """Return all values of an argument."""
+        return self._values.get(name, [])
+
+    def raw(self, name: str) -> bytes:
+        """Return an argument as bytes.
+
+        Raises:
+            RequestError: The argument is invalid Base64.
+        """
+        encoded = self.text(name + BASE64)
+        if not encoded:
+            return to_bytes(self.text(name))
+        try:
+            return urlsafe_b64decode(encoded)
+        except ValueError:
+            raise RequestError(f"{name}{BASE64}: invalid Base64") from None
+
+    def number(self, name: str, default: int = 0) -> int:
+        """Return an argument as a non-negative integer, or the default if it is missing or empty.
+
+        Raises:
+            RequestError: The argument is not such an integer.
+        """
+        text = self.text(name)
+        if not text:
+            return default
+        if not text.isascii() or not text.isdecimal() or len(text) > 19:
+            raise RequestError(f"{name}={text}: expected an integer")
+        return int(text)

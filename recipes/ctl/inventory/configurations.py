@@ -1,0 +1,80 @@
+"""Finds the configurations in a store.
+
+A configuration can have any key, so it is recognized by its auxiliary keys, such as its history or schema
+(:mod:`recipes.ctl.inventory.key_classifier`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_text
+from recipes.client.txn import Get
+from recipes.config.json_schema.schema import LAYOUT_MARK
+from recipes.config.keys import schema_key
+from recipes.config.reporting.stored_schema import decode_schema
+from recipes.ctl.inventory.access import if_permitted, read_permitted
+from recipes.ctl.inventory.key_classifier import RecipeKind, role_of
+from recipes.ctl.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
+
+READS_CONCURRENT_MAX = 50
+
+
+@dataclass(frozen=True, slots=True)
+class Configuration:
+    """The location of a configuration.
+
+    Attributes:
+        key: The configuration's key.
+        is_tree: Whether it has one key per field instead of a single document.
+    """
+
+    key: str
+    is_tree: bool = False
+
+
+async def configuration_keys(client: Client, prefix: str = "") -> list[str]:
+    """Return the keys of the configurations under a prefix that the user may read. Backlogs are skipped."""
+
+    async def read(span: KeyRange) -> list[str]:
+        found = set()
+        scan = KeyScan(client, span)
+        async for batch in scan.batches():
+            if skipped := shared_bulk_prefix(batch):
+                scan.skip(skipped)
+                continue
+            roles = (role_of(to_text(kv.key)) for kv in batch if b"@" in kv.key)
+            found |= {role.name for role in roles if role is not None and role.kind is RecipeKind.CONFIGURATION}
+        return list(found)
+
+    return below(to_text(client.namespace), await read_permitted(client, prefix, read))
+
+
+def below(namespace: str, names: Sequence[str]) -> list[str]:
+    """Return the sorted keys of the configurations in a namespace, given their full names.
+
+    >>> below("shop/", ["shop/b", "shop/a", "shop/a", "other/c"])
+    ['a', 'b']
+    """
+    return sorted({name.removeprefix(namespace) for name in names if name.startswith(namespace)} - {""})
+
+
+async def locate(client: Client, keys: Sequence[str]) -> list[Configuration]:
+    """Return how each of these configurations is stored. If it has both layouts or neither, its readers decide."""
+
+    async def read(key: str) -> Configuration:
+        found = await client.txn(then=[Get(key, count_only=True), Get(f"{key}/", prefix=True, count_only=True)])
+        has_document, has_tree = (found.range(index).count > 0 for index in range(2))
+        if has_document != has_tree:
+            return Configuration(key, has_tree)
+        schema = decode_schema(await client.get(schema_key(key)))
+        return Configuration(key, schema.get(LAYOUT_MARK) == "tree")
+
+    located: list[Configuration] = []
+    for start in range(0, len(keys), READS_CONCURRENT_MAX):
+        some = keys[start : start + READS_CONCURRENT_MAX]
+        located += await asyncio.gather(*(if_permitted(read(key), Configuration(key)) for key in some))
+    return located

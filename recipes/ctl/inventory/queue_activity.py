@@ -1,0 +1,81 @@
+"""The states of queues, from the store or from a catalog. :mod:`recipes.ctl.inventory.queue_state` decides them.
+
+Two facts leave no key: that a consumer is between two jobs, and that a job has succeeded. A catalog has seen the
+events. A reader of the store watches briefly for them, and only where a queue would otherwise be reported.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+
+from recipes.client.client import Client
+from recipes.ctl.inventory.access import if_permitted
+from recipes.ctl.inventory.backlog import Backlog, queue_backlog, written_by
+from recipes.ctl.inventory.catalog import Catalog, Resource
+from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.queue_state import Observation, QueueState, queue_states
+from recipes.ctl.inventory.queues import QUEUES_CONCURRENT_MAX, has_finished_job, is_being_claimed
+from recipes.ctl.inventory.roster import Roster
+from recipes.ctl.inventory.workers import read_roster, roster_in
+
+BETWEEN_ITEMS_SECONDS = 5.0
+"""How long after its last key a catalog counts a consumer as gone."""
+
+
+async def read_states(client: Client, names: Sequence[str]) -> dict[str, QueueState]:
+    """Return the states of these queues, except those of which the user may read only a part."""
+    backlogs = await _read_backlogs(client, names)
+    has_queued = any(backlog.items.queued for backlog in backlogs.values())
+    roster = await if_permitted(read_roster(client), Roster()) if has_queued else Roster()
+    now = time.time()
+    states = queue_states({name: Observation(backlog, now) for name, backlog in backlogs.items()}, roster)
+
+    async def observe(name: str) -> Observation:
+        state = states[name]
+        has_consumer = state.no_worker is not None and await is_being_claimed(client, name)
+        has_recovered = state.is_failing and await has_finished_job(client, name, state.retries.since)
+        return Observation(backlogs[name], now, has_consumer, has_recovered)
+
+    return queue_states(dict(zip(states, await asyncio.gather(*map(observe, states)), strict=True)), roster)
+
+
+async def _read_backlogs(client: Client, names: Sequence[str]) -> dict[str, Backlog]:
+    slots = asyncio.Semaphore(QUEUES_CONCURRENT_MAX)
+
+    async def read(name: str) -> Backlog | None:
+        async with slots:
+            return await if_permitted(queue_backlog(client, name), None)
+
+    found = zip(names, await asyncio.gather(*map(read, names)), strict=True)
+    backlogs = {name: backlog for name, backlog in found if backlog is not None}
+    written = await written_by(client, sorted({one for backlog in backlogs.values() for one in backlog.revisions}))
+    for backlog in backlogs.values():
+        backlog.written = written
+    return backlogs
+
+
+def states_in(catalog: Catalog, now: float) -> dict[Resource, QueueState]:
+    """Return the states of all queues, without a request."""
+    namespaces: defaultdict[str, list[Resource]] = defaultdict(list)
+    for queue in catalog.all(RecipeKind.QUEUE):
+        namespaces[queue.namespace].append(queue)
+    states: dict[Resource, QueueState] = {}
+    for namespace, queues in namespaces.items():
+        observed = {queue.name: _observation(queue, now) for queue in queues}
+        found = queue_states(observed, roster_in(catalog, namespace))
+        states |= {queue: found[queue.name] for queue in queues}
+    return states
+
+
+def _observation(queue: Resource, now: float) -> Observation:
+    has_keys = bool(queue.parts["claims"] or queue.parts["waiting"])  # these are more recent than the counts
+    had_consumer = now - queue.consumer_seen_at < BETWEEN_ITEMS_SECONDS
+    return Observation(
+        queue.backlog,
+        at=queue.backlog.read_at if queue.is_stale else now,  # since then, its oldest job may have started
+        has_consumer=has_keys or had_consumer or queue.is_inbox,  # an inbox waits for its worker by design
+        has_recovered=queue.finished_revision > queue.backlog.retries.since,
+    )

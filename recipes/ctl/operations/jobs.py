@@ -1,0 +1,61 @@
+"""Runs waiting retries now, and discards dead letters."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+from recipes.client.txn import Delete, ModRevision
+from recipes.ctl.inventory.queue_retries import may_be_retry
+from recipes.jobs.queue.keys import DEAD, DELAYED, id_in, segment_end
+from recipes.jobs.queue.search import PAGE_KEYS
+from recipes.jobs.queue.status import find_job
+from recipes.jobs.queue.store import QueueStore
+
+DISCARDS_PER_TXN = 50
+"""Each takes two of a txn's 128 operations."""
+
+
+async def run_retries_now(store: QueueStore, ids: Collection[str] = ()) -> int:
+    """End the backoff of the given waiting retries, or of all. Return their number. Their attempts stay counted."""
+    if ids:
+        return sum([await _run_retry_now(store, job_id) for job_id in set(ids)])
+    count = 0
+    start = store.delayed_key(await store.due_ms(0) + 1, 0, "")
+    began = 0
+    while True:
+        page = await store.client.range(
+            start, range_end=segment_end(store.base + DELAYED), keys_only=True, limit=PAGE_KEYS
+        )
+        began = began or page.revision
+        for item in page:
+            # A newer key may be that of a job that has just run and failed again.
+            if item.create_revision <= began and may_be_retry(store, item.key):
+                count += await _run_retry_now(store, id_in(item.key), store.place_hint(item.key))
+        if not page.more:
+            return count
+        start = page[-1].key + "\0"
+
+
+async def _run_retry_now(store: QueueStore, job_id: str, place: str = "") -> bool:
+    job = await find_job(store, job_id, place)
+    is_waiting = job is not None and job.due_ms > await store.due_ms(0)
+    return job is not None and is_waiting and job.tries.has_failed and await job.make_due()
+
+
+async def discard_dead(store: QueueStore, job_id: str = "", *, until: float = math.inf) -> int:
+    """Delete one dead letter or all, except those written after revision ``until``. Return their number."""
+    if job_id:
+        job = await find_job(store, job_id, thorough=True)
+        return int(job is not None and job.is_dead and job.item.mod_revision <= until and await job.remove())
+    count = 0
+    start = store.base + DEAD
+    end = segment_end(start)
+    while page := await store.client.range(start, range_end=end, keys_only=True, limit=DISCARDS_PER_TXN):
+        letters = [letter for letter in page if letter.mod_revision <= until]
+        unchanged = [ModRevision(letter.key) == letter.mod_revision for letter in letters]
+        keys = {key for letter in letters for key in (letter.key, store.tries_key(id_in(letter.key)))}
+        if await store.client.txn(when=unchanged, then=[Delete(key) for key in keys]):
+            count += len(letters)
+            start = page[-1].key + "\0"
+    return count

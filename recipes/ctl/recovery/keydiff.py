@@ -1,0 +1,55 @@
+"""Formats the diff between two sets of keys: ``+`` added, ``-`` removed, ``~`` changed."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterator
+from itertools import islice, takewhile
+from operator import eq
+
+from recipes.ctl.core.gotext import quote
+
+SHOWN_BYTES = 100
+SHOWN_LINES = 20
+COMPARED_LINES = 2000
+"""Longer values would take too long to diff line by line."""
+
+
+def key_lines(key: bytes, before: bytes | None, after: bytes | None) -> Iterator[str]:
+    r"""Yield the diff lines for one key. None means that the key does not exist.
+
+    >>> [*key_lines(b"a", None, b"\x1b"), *key_lines(b"b", b"x\ny", b"x\nz")]
+    ['+ a  "\\x1b"', '~ b', '    - "y"', '    + "z"']
+    """
+    if before is None or after is None:
+        yield f"{'+' if before is None else '-'} {key_name(key)}  {_excerpt(before or after or b'')}"
+        return
+    yield f"~ {key_name(key)}"
+    old, new = before.split(b"\n"), after.split(b"\n")
+    lines = _changed_lines(old, new) if len(old) + len(new) <= COMPARED_LINES else _changed_lines([before], [after])
+    yield from islice(lines, SHOWN_LINES)
+    if left := sum(1 for _ in lines):
+        yield f"    ... and {left:,} more"
+
+
+def key_name(key: bytes) -> str:
+    """Return a key for display, quoted if it contains spaces or unprintable characters."""
+    quoted = quote(key)
+    return quoted if "\\" in quoted or " " in quoted else quoted[1:-1]
+
+
+def _changed_lines(old: list[bytes], new: list[bytes]) -> Iterator[str]:
+    for kind, start, end, new_start, new_end in difflib.SequenceMatcher(None, old, new).get_opcodes():
+        if kind != "equal":
+            gone, come = old[start:end], new[new_start:new_end]
+            same = sum(takewhile(bool, map(eq, gone[0], come[0]))) if len(gone) == len(come) == 1 else 0
+            skipped = max(0, same - SHOWN_BYTES // 2)  # keep the first difference in a long line visible
+            yield from (f"    - {_excerpt(line, skipped)}" for line in gone)
+            yield from (f"    + {_excerpt(line, skipped)}" for line in come)
+
+
+def _excerpt(value: bytes, start: int = 0) -> str:
+    if len(value) <= SHOWN_BYTES:
+        return quote(value)
+    end = start + SHOWN_BYTES
+    return f"{'...' * (start > 0)}{quote(value[start:end])}{'...' * (end < len(value))} ({len(value):,} bytes)"
