@@ -6,7 +6,7 @@
 No recipe imports this package.
 
 Startup time matters, so nothing here imports an event loop, and command modules are imported lazily.
-``tests/recipes/tools/ctl`` compares the output with that of etcdctl 3.7.4.
+``tests/recipes/ctl`` compares the output with that of etcdctl 3.7.4.
 
 Start with ``tree.py``.
 """

@@ -44,7 +44,7 @@ further measurements, besides those of `make bench NAME=list`:
   python -m tests.bench.in_flight         the server's peak memory under load
   python -m tests.bench.websockets        watchers and memory for 2,000 WebSockets of a Tornado application
   python -m tests.bench.logins            the rate of wrong passwords that the login throttle admits
-  python -m tests.recipes.tools.console.large   the console's pages with 100,000 keys, 5,000 locks and 2,000 instances
+  python -m tests.recipes.ctl.console.large   the console's pages with 100,000 keys, 5,000 locks and 2,000 instances
 """
 
 

@@ -19,8 +19,8 @@ from kvserver.proto import election_pb2
 from kvserver.proto import rpc_pb2 as pb
 from recipes import Client
 from tests.bench.in_flight import MeasuredNode
-from tests.released import checkout
-from tests.web.transports import Grpc, Http1, Http2, WebSocket
+from tests.compatibility.released import checkout
+from tests.kvserver.web.transports import Grpc, Http1, Http2, WebSocket
 
 BUDGET_MIB = 128
 CLIENTS = 16

@@ -14,7 +14,7 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from tests.bench.markdown import number, table
-from tests.released.checkout import LATEST, ROOT, checkout
+from tests.compatibility.released.checkout import LATEST, ROOT, checkout
 from tests.support.processes import NodeProcess
 
 PAIRS = 15

@@ -21,7 +21,7 @@ from random import Random
 
 from kvserver.proto.rpc_pb2 import WatchCreateRequest, WatchRequest
 from recipes import Client, Get, Put
-from tests.released import checkout
+from tests.compatibility.released import checkout
 from tests.support.processes import NodeProcess
 from tests.support.stalled import stalled_http2
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from recipes._runtime.instance import Instance
 from recipes.formats import Native, SkyDns
 from recipes.sync import Client, Put
-from tests.recipes.tools.ctl.sidecar.daemons import Daemons, addresses
+from tests.recipes.ctl.sidecar.daemons import Daemons, addresses
 from tests.support.processes import NodeProcess, free_port
 
 SERVICES = [f"s{number}" for number in range(100)]

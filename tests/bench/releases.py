@@ -16,7 +16,7 @@ from statistics import median
 from tests.bench.markdown import Line, number, table
 from tests.bench.peers.entrants import ENTRANTS, KVSERVER, Entrant, Product, client
 from tests.bench.peers.race import Result, Track
-from tests.released.checkout import LATEST, RELEASES, ROOT, checkout
+from tests.compatibility.released.checkout import LATEST, RELEASES, ROOT, checkout
 
 BACKLOG = 80_000
 GROUP_SECONDS = 2.5

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.bench.operations.__main__ import count, report
-from tests.released.checkout import ROOT
+from tests.compatibility.released.checkout import ROOT
 from tests.support.clusters import OURS
 from tests.support.platforms import needs_linux
 

@@ -23,7 +23,7 @@ from tests.bench.fixed import FixedLoad
 from tests.bench.load import WARM_UP_SECONDS, cpu_seconds
 from tests.bench.servers import PROGRAMS, BenchCluster
 from tests.bench.unary import H2Load
-from tests.released.checkout import server as released_server
+from tests.compatibility.released.checkout import server as released_server
 
 REST_SECONDS = 0.3
 """Between two runs: write-back and collections of the one should not cost the other."""

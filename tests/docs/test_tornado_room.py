@@ -21,10 +21,10 @@ from recipes.errors import ClientError, is_outage
 from recipes.integrations.tornado import ServiceWebSocket
 from recipes.sync import Client, Topic
 from recipes.testing import EmbeddedNode
-from tests.cluster.secured import SecuredCluster
 from tests.docs import tornado_room
+from tests.kvserver.cluster.secured import SecuredCluster
+from tests.recipes.ctl.console.browser import start
 from tests.recipes.integrations.tornado_server import serving
-from tests.recipes.tools.console.browser import start
 from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX, until
 

@@ -21,7 +21,7 @@ from recipes.ctl.console.options import Options
 from recipes.ctl.console.server import Console
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.alerts.monitor import Monitor
-from tests.recipes.tools.console.form_client import FormClient
+from tests.recipes.ctl.console.form_client import FormClient
 from tests.support.embedded import end_servers, log_of, server_pid, start_count
 from tests.support.platforms import needs_file_modes
 from tests.support.waiting import eventually, until

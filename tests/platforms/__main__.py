@@ -24,20 +24,24 @@ _PARALLEL = ["-n", "3", "--dist", "loadfile"]
 _PROTOBUF = [
     *("-m", "not hypothesis", "-k", "not etcd"),
     "tests/platforms/test_daily_use.py",
-    "tests/web/test_jsonpb.py",
-    "tests/web/test_recorded_responses.py",
-    "tests/wire/test_foreign_clients.py",
+    "tests/kvserver/web/test_jsonpb.py",
+    "tests/kvserver/web/test_recorded_responses.py",
+    "tests/kvserver/wire/test_foreign_clients.py",
 ]
 """gRPC, the JSON gateway and the recipes."""
 
-_NEEDS_NEW_PROTOBUF = ["tests/test_proto_generate.py", "tests/differential/test_clients.py", "tests/examples"]
+_NEEDS_NEW_PROTOBUF = [
+    "tests/kvserver/test_proto_generate.py",
+    "tests/compatibility/differential/test_clients.py",
+    "tests/examples",
+]
 """These run the code generator, or code of others that it generated."""
 
 _INTERPRETER = [
     *_PARALLEL,
     *("-k", "not etcd"),
-    "tests/recipes/base/test_busy_handlers.py",
-    "tests/recipes/client/test_loop_shutdown.py",
+    "tests/recipes/runtime/test_busy_handlers.py",
+    "tests/recipes/runtime/test_loop_shutdown.py",
     "tests/recipes/integrations/test_tornado_serve.py",
     "tests/recipes/service/test_shutdown.py",
     "tests/recipes/sync/test_bridge.py",
@@ -57,7 +61,7 @@ _INTERPRETER = [
 
 _LIBRARY = [
     "tests/recipes",
-    *(f"--ignore-glob=tests/recipes/tools/ctl/{name}" for name in ("test_*.py", "process", "sidecar")),
+    *(f"--ignore-glob=tests/recipes/ctl/{name}" for name in ("test_*.py", "process", "sidecar")),
 ]
 """The library's tests. Of kvctl's, this has only those of the admin commands."""
 
@@ -66,8 +70,15 @@ WHOLE = {
     "oldest": [*_PARALLEL, "--suite=main", *(f"--ignore={path}" for path in _NEEDS_NEW_PROTOBUF)],
     "protobuf5": _PROTOBUF,
     "protobuf-newest": _PROTOBUF,
-    "newest": [*_PARALLEL, "tests/embedded", "tests/platforms", *_LIBRARY, "tests/storage", "tests/wire"],
-    "windows": [*_PARALLEL, "tests/embedded", "tests/platforms", *_LIBRARY, "tests/storage"],
+    "newest": [
+        *_PARALLEL,
+        "tests/embedded",
+        "tests/platforms",
+        *_LIBRARY,
+        "tests/kvserver/storage",
+        "tests/kvserver/wire",
+    ],
+    "windows": [*_PARALLEL, "tests/embedded", "tests/platforms", *_LIBRARY, "tests/kvserver/storage"],
 }
 
 _SQLALCHEMY_INTERNALS = "tests/recipes/outbox/test_expired_fields.py"
@@ -88,7 +99,7 @@ SECOND_RUN = {
 _LONG = [
     "recipes/client/test_cancellation_safe.py",
     "recipes/config/test_update.py",
-    "recipes/tools/ctl",
+    "recipes/ctl/admin",
     "recipes/jobs/test_queue_order.py",
     "recipes/locks/test_acquirable.py",
     "recipes/locks/test_countdown.py",
@@ -98,8 +109,8 @@ _LONG = [
     "recipes/pubsub/test_offsets.py",
     "recipes/pubsub/test_retention.py",
     "recipes/test_exports.py",
-    "storage/test_wal_io_errors.py",
-    "storage/test_wal_power_loss.py",
+    "kvserver/storage/test_wal_io_errors.py",
+    "kvserver/storage/test_wal_power_loss.py",
 ]
 
 SHORT = {
@@ -112,7 +123,7 @@ SHORT = {
         "tests/recipes/integrations",
         "tests/recipes/core/test_telemetry.py",
         _SQLALCHEMY_INTERNALS,
-        "tests/wire/test_hpack_decoder.py",
+        "tests/kvserver/wire/test_hpack_decoder.py",
     ],
     "newest": [
         *WHOLE["newest"],
@@ -123,7 +134,12 @@ SHORT = {
         "not (slow or hypothesis)",
         *(f"--ignore-glob=tests/{name}" for name in _LONG),
     ],
-    "windows": ["--timeout=300", "tests/embedded/test_lifecycle.py", "tests/platforms", "tests/storage/test_fs.py"],
+    "windows": [
+        "--timeout=300",
+        "tests/embedded/test_lifecycle.py",
+        "tests/platforms",
+        "tests/kvserver/storage/test_fs.py",
+    ],
 }
 """What continuous integration has time for."""
 

@@ -4,7 +4,7 @@
 stand still, so that a test says what happens next: take a turn, finish the write under way, save a piece of a snapshot,
 tick. The same seed gives the same run, operation by operation of the disk.
 
-Three kinds of tests build on this. ``tests.node.shell`` adds clients and a look into the log,
+Three kinds of tests build on this. ``tests.kvserver.node.shell`` adds clients and a look into the log,
 ``tests.campaigns.faults.member`` a model of what a member must hold after a crash, and ``tests.campaigns.sim.host`` a
 machine with virtual time.
 """

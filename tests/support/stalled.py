@@ -7,7 +7,7 @@ import socket
 
 from hpack import Encoder
 
-from tests.wire.raw import DATA, HEADERS, PREFACE, WINDOW, frame, message, settings
+from tests.kvserver.wire.raw import DATA, HEADERS, PREFACE, WINDOW, frame, message, settings
 
 _INITIAL_WINDOW_SIZE = 4
 

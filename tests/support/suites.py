@@ -25,7 +25,7 @@ SUITES = ("main", "slow", "release")
 COSTLY_GROUPS = (
     ("tests/docs/walkthroughs/",),
     ("tests/examples/",),
-    ("tests/docs/guides/", "tests/bench/test_growth.py", "tests/recipes/tools/console/test_browser.py"),
+    ("tests/docs/guides/", "tests/bench/test_growth.py", "tests/recipes/ctl/console/test_browser.py"),
 )
 """Slow tests that check no guarantee, in groups that each cost two or three minutes of CPU time."""
 

@@ -19,7 +19,7 @@ LOCAL_TESTS = (
     "tests/campaigns/outbox/",
     "tests/examples/",
     "tests/recipes/",
-    "tests/released/",
+    "tests/compatibility/released/",
 )
 """These folders use such libraries. Unlike some others, they download no packages."""
 

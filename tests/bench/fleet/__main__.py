@@ -24,9 +24,9 @@ from tests.bench.fleet.lost_majority import NoLeaderError, degraded_restart, net
 from tests.bench.fleet.registered_scenario import RegisteredScenario
 from tests.bench.fleet.report import CURRENT, FAILURE_LABELS, Results, missed_targets, table
 from tests.bench.fleet.scenario import TTL_SECONDS
-from tests.cluster.namespaces import UNSHARE, become_router
-from tests.cluster.secured import SecuredCluster
-from tests.released.checkout import LATEST, LATEST_VERSION, checkout, server
+from tests.compatibility.released.checkout import LATEST, LATEST_VERSION, checkout, server
+from tests.kvserver.cluster.namespaces import UNSHARE, become_router
+from tests.kvserver.cluster.secured import SecuredCluster
 from tests.support.clusters import OURS, ClusterProcesses
 
 COMMITS = {CURRENT: "", LATEST_VERSION: LATEST}

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from urllib.parse import urlsplit
 
 from tests.bench.fleet.servers import Cluster, Counters, running
-from tests.cluster.machines import JoiningProcess
+from tests.kvserver.cluster.machines import JoiningProcess
 from tests.support.clusters import MemberProcess
 from tests.support.processes import ServerProcess
 

@@ -26,7 +26,7 @@ from tests.bench.fleet.handler_scenario import HandlerScenario
 from tests.bench.fleet.instances import SERVICE, TOPICS
 from tests.bench.fleet.scenario import TTL_SECONDS
 from tests.bench.fleet.servers import Counters, cpu_clock, running, throttled
-from tests.released.checkout import LATEST, LATEST_VERSION, checkout
+from tests.compatibility.released.checkout import LATEST, LATEST_VERSION, checkout
 from tests.support.clusters import OURS, ClusterProcesses
 
 RATIO_MAX = 1.5

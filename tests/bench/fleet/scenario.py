@@ -18,7 +18,7 @@ from tests.bench.fleet.processes import WAIT_SECONDS_MAX, Fleet
 from tests.bench.fleet.servers import Cluster, Counters, Failure, admin_variables, cluster_cpu_seconds, running
 from tests.bench.load import cpu_seconds
 from tests.bench.users import grant
-from tests.cluster.secured import SecuredCluster
+from tests.kvserver.cluster.secured import SecuredCluster
 
 PROCESSES = 4
 

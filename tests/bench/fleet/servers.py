@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX
 from tests.bench.load import cpu_seconds
-from tests.cluster.secured import SecuredCluster
+from tests.kvserver.cluster.secured import SecuredCluster
 from tests.support.clusters import ClusterProcesses
 from tests.support.processes import ServerProcess
 

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.bench.markdown import number, table
-from tests.released.checkout import LATEST, LATEST_VERSION, ROOT, checkout, server
+from tests.compatibility.released.checkout import LATEST, LATEST_VERSION, ROOT, checkout, server
 from tests.support.clusters import OURS, ClusterProcesses
 
 RATIO_MAX = 1.05

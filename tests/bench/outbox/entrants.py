@@ -20,7 +20,7 @@ from recipes import sync
 from recipes.pubsub.keys import TopicKeys
 from tests.bench.coordination.servers import NatsProcess
 from tests.bench.outbox import on_recipes
-from tests.released.checkout import ROOT
+from tests.compatibility.released.checkout import ROOT
 from tests.support.databases import PostgreSQL
 from tests.support.processes import NodeProcess, ServerProcess
 

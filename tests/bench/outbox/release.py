@@ -17,7 +17,7 @@ from statistics import median
 from tests.bench.markdown import number, table
 from tests.bench.outbox import measurements
 from tests.bench.outbox.entrants import RELAYS, Entrant
-from tests.released.checkout import LATEST, LATEST_VERSION, checkout
+from tests.compatibility.released.checkout import LATEST, LATEST_VERSION, checkout
 from tests.support.databases import PostgreSQL
 
 DRAIN_RATIO_MIN = 0.9

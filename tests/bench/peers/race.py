@@ -18,7 +18,7 @@ from typing import NamedTuple
 from tests.bench.load import LoadError, cpu_seconds
 from tests.bench.peers.entrants import Entrant, Product
 from tests.bench.redis_server import RedisProcess
-from tests.released.checkout import LATEST, ROOT, checkout
+from tests.compatibility.released.checkout import LATEST, ROOT, checkout
 from tests.support.processes import NodeProcess
 
 APPS = Path(__file__).with_name("apps")

@@ -19,7 +19,7 @@ from tests.bench import pages
 from tests.bench.fleet.processes import environment_for
 from tests.bench.round_trips.proxy import DelayProxy
 from tests.bench.round_trips.tables import tables
-from tests.released.checkout import LATEST, LATEST_VERSION, checkout, server
+from tests.compatibility.released.checkout import LATEST, LATEST_VERSION, checkout, server
 from tests.support.clusters import OURS, ClusterProcesses
 
 SCENARIO = Path(__file__).with_name("scenario.py")

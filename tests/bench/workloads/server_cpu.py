@@ -22,7 +22,7 @@ from tests.bench.load import cpu_seconds
 from tests.bench.markdown import number, table
 from tests.bench.servers import PROGRAMS, BenchCluster
 from tests.bench.workloads import programs, rates
-from tests.released.checkout import LATEST, ROOT, checkout
+from tests.compatibility.released.checkout import LATEST, ROOT, checkout
 
 ROWS = {rate.name: rate for rate in (rates.LOCKS, rates.ASYNC_LOCK, rates.QUEUE_PREFETCH)}
 MODULE = "tests.bench.workloads.server_cpu"

@@ -36,7 +36,7 @@ from tests.campaigns.ageing.workload import (
     Settings,
     count_series,
 )
-from tests.cluster.secured import SecuredCluster
+from tests.kvserver.cluster.secured import SecuredCluster
 from tests.support.processes import ServerProcess
 
 ROLES = "tests.campaigns.ageing.roles"

@@ -31,7 +31,7 @@ from tests.campaigns.chaos.campaign import Campaign
 from tests.campaigns.chaos.names import OVERFILLED
 from tests.campaigns.chaos.planted import BUGS
 from tests.campaigns.summary import print_summary
-from tests.released.checkout import V0_4, checkout
+from tests.compatibility.released.checkout import V0_4, checkout
 from tests.support.as_user import TOKEN_KINDS
 from tests.support.clusters import OURS
 from tests.support.etcd import newest

@@ -10,7 +10,7 @@ import pytest
 
 from recipes.errors import ClientError
 from recipes.sync import Client
-from tests.released.checkout import V0_4, server
+from tests.compatibility.released.checkout import V0_4, server
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 from tests.support.small_disk import fill_disk, small_disk
 from tests.support.waiting import SECONDS_MAX, until

@@ -21,7 +21,7 @@ from kvserver.storage import OsFileSystem
 from kvserver.storage.fs import OsFile
 from recipes import Client
 from recipes.errors import ClientError
-from tests.mvcc.sinks import Sink
+from tests.kvserver.mvcc.sinks import Sink
 
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
 

@@ -24,9 +24,9 @@ from kvserver.wire.handlers import StreamMethod, UnaryMethod
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server_connection import ServerConnection
 from tests.campaigns.fuzz.choices import Choices, pieces
+from tests.kvserver.web.support import FakeNode
+from tests.kvserver.wire import raw
 from tests.support.clock import Clock
-from tests.web.support import FakeNode
-from tests.wire import raw
 
 MESSAGE_BYTES_MAX = 150_000
 SHARES = RequestShares(admitted_bytes=150_000, unadmitted_bytes=300_000)

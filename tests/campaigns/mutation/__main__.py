@@ -25,21 +25,11 @@ from tests.campaigns.mutation.outcomes import Outcome, StoredOutcomes
 from tests.campaigns.mutation.trial import find_killer, repeatable_failure
 from tests.campaigns.mutation.workspace import Workspace, exclusive
 from tests.campaigns.summary import print_summary
-from tests.released.checkout import LATEST
+from tests.compatibility.released.checkout import LATEST
 
 SCORE_MIN = 0.9
 
-_UNUSED_TESTS = {
-    "bench",
-    "campaigns",
-    "differential",
-    "docs",
-    "examples",
-    "foreign",
-    "platforms",
-    "released",
-    "support",
-}
+_UNUSED_TESTS = {"bench", "campaigns", "compatibility", "docs", "examples", "platforms", "support"}
 """These test the tools and the manual, or need programs other than this checkout's."""
 
 TEST_PATHS = sorted(

@@ -62,25 +62,25 @@ AREAS = {
         ("tests/recipes/pubsub/",),
     ),
     "topics": Area(_in("recipes/pubsub", "topic subscriber trimmer"), ("tests/recipes/pubsub/",)),
-    "queue": Area(
-        ("recipes/jobs/queue/*",), _in("tests/recipes", "jobs/ service/calls/ tools/ctl/admin/test_queue_jobs.py")
-    ),
-    "cron": Area(("recipes/jobs/cron/*",), _in("tests/recipes", "jobs/ tools/ctl/admin/test_cron.py")),
+    "queue": Area(("recipes/jobs/queue/*",), _in("tests/recipes", "jobs/ service/calls/ ctl/admin/test_queue_jobs.py")),
+    "cron": Area(("recipes/jobs/cron/*",), _in("tests/recipes", "jobs/ ctl/admin/test_cron.py")),
     "schedules": Area(("recipes/jobs/schedules/*",), _in("tests/recipes", "jobs/ service/test_task_schedules.py")),
     "settings": Area(
         _in("recipes/config", "reading/* reloader json_schema/bases json_schema/field_type"), ("tests/recipes/config/",)
     ),
     "outbox": Area(("recipes/integrations/_outbox/*",), ("tests/recipes/outbox/",)),
     "client": Area(
-        ("recipes/client/**/*",),
-        _in("tests/recipes", "client/ sync/ test_store_replaced.py test_interpreter_fallbacks.py"),
+        ("recipes/client/**/*", "recipes/_runtime/event_loops/*"),
+        _in("tests/recipes", "client/ runtime/ sync/ test_store_replaced.py test_interpreter_fallbacks.py"),
     ),
     "health": Area(_in("recipes/discovery", "health_check network_check"), ("tests/recipes/discovery/",)),
-    "lease": Area(("kvserver/lease/*",), ("tests/lease/",)),
-    "raft": Area(("kvserver/raft/*",), ("tests/raft/",)),
-    "wal": Area(("kvserver/storage/wal*",), ("tests/storage/",)),
-    "mvcc": Area(("kvserver/mvcc/*",), ("tests/mvcc/",)),
-    "auth": Area(("kvserver/auth/*",), _in("tests", "auth/ node/test_authorization.py node/test_auth_replication.py")),
+    "lease": Area(("kvserver/lease/*",), ("tests/kvserver/lease/",)),
+    "raft": Area(("kvserver/raft/*",), ("tests/kvserver/raft/",)),
+    "wal": Area(("kvserver/storage/wal*",), ("tests/kvserver/storage/",)),
+    "mvcc": Area(("kvserver/mvcc/*",), ("tests/kvserver/mvcc/",)),
+    "auth": Area(
+        ("kvserver/auth/*",), _in("tests/kvserver", "auth/ node/test_authorization.py node/test_auth_replication.py")
+    ),
 }
 
 MODULES = {module: area for area in AREAS.values() for module in area.modules}
@@ -101,6 +101,6 @@ def own_tests(module: str) -> tuple[str, ...]:
     if module in MODULES:
         return MODULES[module].tests
     top, package, *_ = module.split("/")
-    parent = "tests/recipes" if top == "recipes" else "tests"
+    parent = f"tests/{top}"
     mirror = f"{parent}/{package.lstrip('_')}/"
     return (mirror if (ROOT / mirror).is_dir() else f"{parent}/test_", *_FURTHER_TESTS.get(package, ()))

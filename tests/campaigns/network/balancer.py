@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.campaigns.network.faults import Target
-from tests.cluster.namespaces import Host
+from tests.kvserver.cluster.namespaces import Host
 from tests.support.waiting import until
 
 PORT = 2379

@@ -21,8 +21,8 @@ from tests.campaigns.network.balancer import PORT, Balancer
 from tests.campaigns.network.faults import DISK_BYTES, Fault, Route, Target
 from tests.campaigns.network.history import SETTINGS_KEY, WATCHED_SERVICE, Event, History
 from tests.campaigns.network.topology import Nat, delay_link, firewall
-from tests.cluster.machines import JoiningProcess, Machines, context_of
-from tests.cluster.namespaces import HOSTS, become_router, wired
+from tests.kvserver.cluster.machines import JoiningProcess, Machines, context_of
+from tests.kvserver.cluster.namespaces import HOSTS, become_router, wired
 from tests.support.waiting import SECONDS_MAX
 
 CHANGE_SECONDS = 0.25

@@ -11,7 +11,7 @@ from enum import Enum
 from typing import Literal
 
 from tests.campaigns.network.topology import Nat, address_set, firewall
-from tests.cluster.machines import JoiningProcess
+from tests.kvserver.cluster.machines import JoiningProcess
 from tests.support.small_disk import fill_disk
 
 DISK_BYTES = 32 << 20

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.cluster.machines import JoiningProcess
-from tests.cluster.namespaces import ip
+from tests.kvserver.cluster.machines import JoiningProcess
+from tests.kvserver.cluster.namespaces import ip
 from tests.support.waiting import until
 
 ISOLATE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")

@@ -10,5 +10,5 @@ it has damaged any data.
 - ``random_search`` plays longer runs, with snapshots and membership changes.
 - ``counterexample`` shortens and prints the steps that led to a violation.
 
-The explorer does not cover liveness, joint configurations or the bootstrap. ``tests.raft.simulation`` does.
+The explorer does not cover liveness, joint configurations or the bootstrap. ``tests.kvserver.raft.simulation`` does.
 """

@@ -27,7 +27,7 @@ from kvserver.raft import (
 )
 from tests.campaigns.raft_explorer.events import Event, Packet
 from tests.campaigns.raft_explorer.invariants import Invariant, Log, View, ViolationError
-from tests.raft.simulation import Disk
+from tests.kvserver.raft.simulation import Disk
 
 NodeFactory = Callable[[Config, InitialState], RawNode]
 

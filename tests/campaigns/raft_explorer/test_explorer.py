@@ -11,7 +11,7 @@ from tests.campaigns.raft_explorer.exhaustive import ExhaustiveSearch
 from tests.campaigns.raft_explorer.invariants import Invariant
 from tests.campaigns.raft_explorer.random_search import RandomRun
 from tests.campaigns.raft_explorer.scenarios import SCENARIOS
-from tests.raft.mutants import MUTANTS
+from tests.kvserver.raft.mutants import MUTANTS
 
 RANDOM_FINDINGS = [
     ("restarts with only its stored commit index", 371, Invariant.COMMITTED_CHANGES),

@@ -12,7 +12,7 @@ shrinks the slice sizes and thresholds (``small_limits.py``), so that 18 keys ar
 
 After each entry, a replica's state and response must equal the reference's. Each read, event and restored backup must
 match the recorded history. A bug that gives a write the same wrong effect on every path is out of scope: the
-comparisons with etcd in ``tests/differential`` look for those.
+comparisons with etcd in ``tests/compatibility/differential`` look for those.
 
 A seed always produces the same run. ``--planted`` inserts a known bug (``planted.py``), which the campaign must find.
 """

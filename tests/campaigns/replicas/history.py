@@ -18,7 +18,7 @@ from kvserver.node.core.transport import Result
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeRequest, RangeResponse
 from kvserver.raft import Entry
-from tests.auth.lease_model import UncachedChecks
+from tests.kvserver.auth.lease_model import UncachedChecks
 
 
 class Row(NamedTuple):

@@ -19,7 +19,6 @@ from kvserver.node.core.backup_stream import DatabaseStream
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.start.replay import replay
 from kvserver.proto.rpc_pb2 import RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse
-from tests.auth.lease_model import UncachedChecks, verdict
 from tests.campaigns.replicas.history import (
     History,
     check_equal,
@@ -31,6 +30,7 @@ from tests.campaigns.replicas.history import (
 )
 from tests.campaigns.replicas.watchers import ALL_WATCHERS, CheckingSink
 from tests.campaigns.replicas.workload import USERS, Dice, Workload
+from tests.kvserver.auth.lease_model import UncachedChecks, verdict
 
 JOBS_MAX = 4
 STEPS_MAX = 100_000

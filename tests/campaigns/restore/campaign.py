@@ -19,8 +19,8 @@ from tests.campaigns.restore import application
 from tests.campaigns.restore.application import DATABASE_FILE, WORKER_VARIABLE, WORKERS
 from tests.campaigns.restore.history import Fact, missing_effects, violations
 from tests.campaigns.trust.step import ROOT
-from tests.cluster.machines import kvserver
-from tests.cluster.secured import SecuredCluster
+from tests.kvserver.cluster.machines import kvserver
+from tests.kvserver.cluster.secured import SecuredCluster
 from tests.support.waiting import until
 
 RESUME_SECONDS = 90.0

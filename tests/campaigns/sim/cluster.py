@@ -36,7 +36,7 @@ from tests.campaigns.sim.quota_load import STORE_SHARE, Filler, draw_budget
 from tests.campaigns.sim.staleness import StalenessCheck
 from tests.campaigns.sim.watchers import Watcher
 from tests.campaigns.sim.world import World
-from tests.raft.invariants import Invariants
+from tests.kvserver.raft.invariants import Invariants
 
 ELECTION_SECONDS = 1.0
 CALM_ELECTIONS_MAX = 12

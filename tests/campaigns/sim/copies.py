@@ -20,7 +20,7 @@ from kvserver.node.core.transport import NullTransport
 from kvserver.peer.clone_detector import Incumbent, Verdict
 from kvserver.raft import Message, MessageType
 from tests.campaigns.sim.host import Host, Process
-from tests.raft.invariants import InvariantBrokenError
+from tests.kvserver.raft.invariants import InvariantBrokenError
 from tests.support.simfs import Image, Loss, SimFileSystem
 
 if TYPE_CHECKING:

@@ -23,8 +23,8 @@ from kvserver.node.start.bootstrap import ClusterView
 from kvserver.raft import EntryType, HardState
 from kvserver.storage import StorageFailedError
 from tests.campaigns.sim.world import Event, World
-from tests.raft.invariants import InvariantBrokenError
-from tests.raft.simulation import Disk
+from tests.kvserver.raft.invariants import InvariantBrokenError
+from tests.kvserver.raft.simulation import Disk
 from tests.support.member import CheckedDriver, make_member
 from tests.support.simfs import Loss, PowerLossError, SimFileSystem
 

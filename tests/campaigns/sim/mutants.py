@@ -38,8 +38,8 @@ from tests.campaigns.faults.checker import HistoryError
 from tests.campaigns.sim.cluster import Cluster
 from tests.campaigns.sim.host import SimDriver
 from tests.campaigns.sim.options import NetworkOptions, Options
-from tests.raft.invariants import InvariantBrokenError
-from tests.raft.mutants import MUTANTS as RAFT_MUTANTS
+from tests.kvserver.raft.invariants import InvariantBrokenError
+from tests.kvserver.raft.mutants import MUTANTS as RAFT_MUTANTS
 from tests.support.simfs import SimFileSystem
 
 FOUND = (HistoryError, InvariantBrokenError, InvariantError, StartupError)

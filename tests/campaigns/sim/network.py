@@ -19,7 +19,7 @@ from kvserver.peer import codec
 from kvserver.raft import Message, MessageType
 from tests.campaigns.sim.options import NetworkOptions
 from tests.campaigns.sim.world import World
-from tests.raft.invariants import InvariantBrokenError
+from tests.kvserver.raft.invariants import InvariantBrokenError
 
 if TYPE_CHECKING:
     from tests.campaigns.sim.host import Host, Process

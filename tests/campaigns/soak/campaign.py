@@ -30,8 +30,8 @@ from tests.campaigns.soak.fleet import NAMESPACE, PARTITIONS, TTL
 from tests.campaigns.soak.record import Record
 from tests.campaigns.soak.traffic import PATIENCE_SECONDS, StoppedError, Traffic
 from tests.campaigns.soak.web import WORKERS
-from tests.cluster.machines import JoiningProcess
-from tests.cluster.secured import SecuredCluster
+from tests.kvserver.cluster.machines import JoiningProcess
+from tests.kvserver.cluster.secured import SecuredCluster
 from tests.support.clusters import GENUINE, ClusterProcesses, MemberProcess
 from tests.support.processes import ServerProcess
 

@@ -14,7 +14,7 @@ from tests.campaigns.soak.record import TICK_SECONDS
 from tests.campaigns.soak.web import CONFIG, Settings
 
 if TYPE_CHECKING:
-    from tests.cluster.secured import SecuredCluster
+    from tests.kvserver.cluster.secured import SecuredCluster
 
 fleet = Service("fleet", namespace=NAMESPACE)
 

@@ -17,7 +17,7 @@ from tests.campaigns.soak.campaign import memory_mib
 from tests.campaigns.storage_soak.cluster import PATIENCE_SECONDS, WHILE_FULL, Cluster, running, until
 from tests.campaigns.storage_soak.load import NEWS, ORDERS, RUNAWAY, Load
 from tests.campaigns.storage_soak.record import MIB, THIRDS, Record
-from tests.cluster.machines import Machines, context_of
+from tests.kvserver.cluster.machines import Machines, context_of
 
 SAMPLE_SECONDS = 0.25
 

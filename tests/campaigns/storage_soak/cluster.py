@@ -11,7 +11,7 @@ from typing import Any
 
 from recipes import Client, CompactedError
 from tests.campaigns.storage_soak.record import Record
-from tests.cluster.machines import JoiningProcess, Machines
+from tests.kvserver.cluster.machines import JoiningProcess, Machines
 
 PATIENCE_SECONDS = 120.0
 """So long without progress is a stall."""

@@ -136,7 +136,7 @@ CAMPAIGNS = [
     Step(
         "robustness",
         "Reads and writes are linearizable, and watches miss nothing",
-        "python -m tests.foreign.robustness --runs 26 --jobs 1 --folder build/trust/robustness",
+        "python -m tests.compatibility.foreign.robustness --runs 26 --jobs 1 --folder build/trust/robustness",
         Lane.BUSY,
         needs=("go",),
     ),
@@ -156,7 +156,7 @@ CAMPAIGNS = [
     Step(
         "failover",
         "An acknowledged write survives the loss of the leader",
-        "python -m tests.integration --kills 5 --seed 7",
+        "python -m tests.kvserver.integration --kills 5 --seed 7",
         Lane.BUSY,
     ),
     Step(
@@ -198,7 +198,7 @@ CAMPAIGNS = [
     Step(
         "healing",
         "A cluster heals after partitions and lost, rolled-back or cloned disks",
-        "python -m tests.cluster.trials",
+        "python -m tests.kvserver.cluster.trials",
         Lane.WAITING,
         needs=("root", "unshare", "ip"),
     ),
@@ -274,7 +274,7 @@ CAMPAIGNS = [
     Step(
         "kvctl-lock",
         "A program under `kvctl lock` ends before the next begins",
-        "python -m tests.recipes.tools.ctl.process.trials --trials 100",
+        "python -m tests.recipes.ctl.process.trials --trials 100",
         Lane.WAITING,
     ),
     Step(

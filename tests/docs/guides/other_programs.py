@@ -6,7 +6,7 @@ import shutil
 
 from tests.docs.guides.machines import Machine
 from tests.docs.guides.reader import Reader
-from tests.recipes.tools.ctl.sidecar.daemons import PATH
+from tests.recipes.ctl.sidecar.daemons import PATH
 
 UNITS = {
     "nginx": "Type=forking\nExecStart=/tools/nginx\nExecReload=/tools/nginx -s reload",

@@ -17,7 +17,7 @@ from tests.docs.guides import other_programs
 from tests.docs.guides.conftest import INSTALL
 from tests.docs.guides.failures import FAILURES, as_client
 from tests.docs.guides.reader import DOCS, Reader, blocks, sections
-from tests.recipes.tools.ctl.sidecar.daemons import needs
+from tests.recipes.ctl.sidecar.daemons import needs
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(900)]
 long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-guides")
@@ -35,9 +35,9 @@ NOT_RUN = {
     "short-answers#change-the-log-level-in-all-processes",
     "short-answers#per-tenant-settings",
     "release-a-canary",  # Its walkthrough runs it.
-    "upgrade-a-cluster#roles-that-are-too-wide",  # tests/released/test_roles.py runs it on an old role.
+    "upgrade-a-cluster#roles-that-are-too-wide",  # tests/compatibility/released/test_roles.py runs it on an old role.
     "trace-and-monitor-services#let-prometheus-discover-your-instances",  # The sidecars' tests run it with Prometheus.
-    # These need a container engine. The shop_steps.py files in tests/foreign run them, except for the push.
+    # These need a container engine. The shop_steps.py files of the compatibility tests run them, except for the push.
     "deploy-your-application#build-the-image",
     "deploy-your-application#run-the-application-with-docker-compose",
     "deploy-your-application#run-the-application-on-kubernetes",
@@ -57,9 +57,9 @@ def test_every_how_to_section_with_shell_commands_is_run_by_a_test_or_explicitly
     # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py or tests/docs/walkthroughs.
     names = [name for page in guides for name in sections(page)]
     printed = {name for name in names if any(not code.startswith(("$ ", "# Terminal")) for code in blocks(name))}
-    # Its commands need a broken application; tests/recipes/tools/ctl runs each with real workers.
+    # Its commands need a broken application; tests/recipes/ctl runs each with real workers.
     printed -= sections(DOCS / "how-to" / "on-call.md").keys()
-    files = [*Path(__file__).parent.glob("*.py"), *DOCS.parent.glob("tests/foreign/*/steps.py")]
+    files = [*Path(__file__).parent.glob("*.py"), *DOCS.parent.glob("tests/compatibility/foreign/*/steps.py")]
     source = "".join(file.read_text() for file in files)
     assert printed - set(re.findall(r'follow\("(.*?)"', source)) == {INSTALL, *NOT_RUN}
 

@@ -14,7 +14,7 @@ from selenium.webdriver.common.keys import Keys
 
 from tests.docs.pages import ROOT
 from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough, with_free_ports
-from tests.recipes.tools.console.browser import start
+from tests.recipes.ctl.console.browser import start
 from tests.support.waiting import until
 
 pytestmark = MARKS

@@ -10,7 +10,7 @@ import httpx
 
 from tests.docs.pages import CODE, ROOT
 from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough, with_free_ports
-from tests.recipes.tools.console.browser import start
+from tests.recipes.ctl.console.browser import start
 from tests.support.waiting import until
 
 pytestmark = MARKS

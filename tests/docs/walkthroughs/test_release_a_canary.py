@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.secured import SecuredCluster
 from tests.docs.pages import ROOT
 from tests.docs.walkthroughs.walkthrough import BLOCK, MARKS, Walkthrough, follow, with_free_ports
+from tests.kvserver.cluster.secured import SecuredCluster
 from tests.support.waiting import until
 
 pytestmark = MARKS

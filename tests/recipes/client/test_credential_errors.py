@@ -17,10 +17,10 @@ from recipes.ctl.cli import main
 from recipes.ctl.core.transport import SocketConnection
 from recipes.ctl.recovery.undelete import _connection_flags
 from recipes.testing import EmbeddedNode
+from tests.kvserver.web.support import serving
 from tests.support.certificates import Pair, TestAuthority
 from tests.support.processes import NodeProcess, refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually
-from tests.web.support import serving
 
 Environ = dict[str, str]
 

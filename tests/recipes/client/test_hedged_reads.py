@@ -17,8 +17,8 @@ from kvserver.wire.limits import WireLimits
 from recipes.client.transport import health_check
 from recipes.client.transport.health_check import ServerHealthCheck
 from recipes.client.transport.hold_down import HoldDown
+from tests.kvserver.wire.raw import DATA, HEADERS, PING, frame, message, settings
 from tests.support.waiting import eventually
-from tests.wire.raw import DATA, HEADERS, PING, frame, message, settings
 
 pytestmark = pytest.mark.asyncio
 

@@ -25,11 +25,11 @@ from recipes.client.transport.settings import ChannelConfig
 from recipes.ctl.core import transport as ctl_transport
 from recipes.errors import UnavailableError
 from recipes.testing.proxy import close_server
+from tests.kvserver.wire.raw import settings
 from tests.recipes.client.members import FakeMember
 from tests.recipes.client.secure import SERVER_NAME, Certificates
 from tests.support.platforms import needs_linux
 from tests.support.waiting import SECONDS_MAX, eventually
-from tests.wire.raw import settings
 
 pytestmark = [pytest.mark.asyncio, needs_linux("a whole network of loopback addresses")]
 

@@ -12,7 +12,7 @@ from kvserver.wire import frames
 from recipes.client.transport import http_date
 from recipes.client.transport.http_date import DateReading, NoDateError
 from recipes.client.transport.settings import ChannelConfig
-from tests.wire.raw import frame, settings
+from tests.kvserver.wire.raw import frame, settings
 
 BLOCK = Encoder().encode({"date": "Thu, 01 Jan 1970 00:01:40 GMT"})  # alone, so that each of its bytes matters
 END = frames.END_HEADERS

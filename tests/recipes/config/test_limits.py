@@ -18,7 +18,7 @@ from recipes.config.json_schema.redaction import Redactor
 from recipes.config.json_schema.schema import examine
 from recipes.config.model.binding import Binding
 from recipes.ctl.console.values import show
-from tests.recipes.tools.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
+from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 from tests.support.waiting import eventually
 
 __all__ = ["kvctl"]

@@ -25,7 +25,7 @@ from tests.docs.pages import REFERENCE
 from tests.recipes.config.commands import config
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import Pool
-from tests.recipes.tools.ctl.admin.test_admin import Kvctl
+from tests.recipes.ctl.admin.test_admin import Kvctl
 from tests.support.waiting import SECONDS_MAX, eventually
 
 __all__ = ["config"]

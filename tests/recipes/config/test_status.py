@@ -20,8 +20,8 @@ from recipes.config.internals import readers_of
 from recipes.config.keys import readers_prefix
 from recipes.config.reporting.status import Progress, encode_record
 from recipes.ctl.inventory.permissions import permissions
+from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 from tests.recipes.leases import revoke_unannounced
-from tests.recipes.tools.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 

@@ -9,8 +9,8 @@ import pytest
 
 from recipes import ClientError
 from tests.docs.pages import ROOT
+from tests.recipes.ctl.inventory.test_commands import kvctl
 from tests.recipes.fanout.sites import Group, Named, Peer, Room, Site
-from tests.recipes.tools.inventory.test_commands import kvctl
 from tests.support.certificates import TestAuthority
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess

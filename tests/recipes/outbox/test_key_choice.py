@@ -15,8 +15,8 @@ from recipes.integrations._outbox.keys import OutboxKeys
 from recipes.integrations._outbox.tables import identity_of
 from recipes.integrations.sqlalchemy import Outbox
 from recipes.sync import Service
-from tests.recipes.tools.inventory.guarded_cluster import cluster  # noqa: F401
-from tests.released.checkout import V0_8, checkout
+from tests.compatibility.released.checkout import V0_8, checkout
+from tests.recipes.ctl.inventory.guarded_cluster import cluster  # noqa: F401
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("frequent_checks")

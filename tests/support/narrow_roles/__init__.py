@@ -5,7 +5,7 @@ their recovery paths are checked too, as are the requests whose denial the libra
 
 :mod:`.recording` collects what each connection of the test's process declares and requests, and :mod:`.role` compares
 the two. The check does not see child processes, the permissions of leases, or the commands of ``kvctl``.
-``tests/recipes/tools/inventory/test_certificate_roles.py`` tests those under real roles.
+``tests/recipes/ctl/inventory/test_certificate_roles.py`` tests those under real roles.
 """
 
 from __future__ import annotations

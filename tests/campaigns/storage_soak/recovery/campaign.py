@@ -20,7 +20,7 @@ from tests.campaigns.storage_soak.record import Record
 from tests.campaigns.storage_soak.recovery import disk_phases, store_phases
 from tests.campaigns.storage_soak.recovery.harness import Harness
 from tests.campaigns.storage_soak.recovery.volumes import volume
-from tests.cluster.machines import Machines, context_of
+from tests.kvserver.cluster.machines import Machines, context_of
 
 Phase = Callable[[Harness], Awaitable[None]]
 

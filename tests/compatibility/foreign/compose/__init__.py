@@ -1,0 +1,1 @@
+"""Runs the ``Containerfile`` and the Compose files on a real Docker engine."""

@@ -1,0 +1,3 @@
+from tests.recipes.ctl.inventory.certificate_cluster import certificate_server, secured
+
+__all__ = ["certificate_server", "secured"]

@@ -1,3 +1,0 @@
-from tests.recipes.tools.inventory.certificate_cluster import certificate_server, secured
-
-__all__ = ["certificate_server", "secured"]
