@@ -136,7 +136,8 @@ def _apply_singles(state: ConfState, changes: tuple[ConfChangeSingle, ...]) -> C
     for change in changes:
         node = change.node_id
         if not node:
-            continue  # the change was cancelled after it was proposed
+            # A node ID of 0 marks a change that was cancelled after it was proposed.
+            continue
         if change.type is ConfChangeType.UPDATE_NODE:
             continue
         voters.discard(node)

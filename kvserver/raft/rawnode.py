@@ -186,7 +186,8 @@ class RawNode(Raft):
         ready = Ready()
         limit = log.committed_limit()
         if log.handed_committed < limit:
-            # Must precede the hard state, because holding back a membership change schedules a hard state write.
+            # Compute the limit before the hard state is filled in below. If `_apply_limit` holds back a membership
+            # change, it schedules a hard state write, which this `Ready` should include.
             limit = self._apply_limit(limit)
             if log.handed_committed < limit:
                 config = self.config
@@ -221,7 +222,8 @@ class RawNode(Raft):
         commit = min(log.commit, log.handed_stable)
         promised = recorded.term != self.term or recorded.vote != self.vote
         has_new_commit = self._commit_due and recorded.commit != commit
-        # Also with a snapshot, because the log before it is deleted and may hold the last hard state.
+        # A snapshot is always written together with the hard state. The log before the snapshot will be deleted, and it
+        # may hold the only copy of the latest hard state.
         if promised or ready.snapshot is not None or has_new_commit:
             ready.hard_state = HardState(self.term, self.vote, commit)
             self._recorded = ready.hard_state
