@@ -45,7 +45,8 @@ class BackupVolume:
         """Like :meth:`run`, but the call runs after the earlier ones, however long they take. For cleanup."""
         previous = self._last
         outcome: concurrent.futures.Future[Result] = concurrent.futures.Future()
-        outcome.set_running_or_notify_cancel()  # giving up on the result does not cancel the call
+        # Mark the future as running, so that a caller's timeout cannot cancel it. The call always runs to its end.
+        outcome.set_running_or_notify_cancel()
 
         def work() -> None:
             concurrent.futures.wait([previous])
@@ -60,6 +61,8 @@ class BackupVolume:
             async with asyncio.timeout(seconds):
                 return await asyncio.wrap_future(outcome)
         except TimeoutError:
-            if outcome.done():  # the call itself has raised it, or has returned just now
+            # If the call has finished, it either raised this TimeoutError itself or returned just as the timeout
+            # expired.
+            if outcome.done():
                 return outcome.result()
             raise NotRespondingError from None

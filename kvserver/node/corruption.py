@@ -135,7 +135,9 @@ class CorruptionChecks:
                 are_comparable and len(hashes) == len(self._engine.machine.membership.members())
             ):
                 break
-            await asyncio.sleep(limits.CORRUPTION_RETRY_SECONDS)  # a missing or compacting member may break the tie
+            # The hashes do not show which member is corrupt. Retry, because a member that did not respond or was
+            # compacting may break the tie.
+            await asyncio.sleep(limits.CORRUPTION_RETRY_SECONDS)
         for member_id in sorted(corrupt):
             log.critical(
                 "found hash mismatch: %s differs from the others (%s)",

@@ -85,7 +85,8 @@ class LargeResponses:
         if not self._budget.limit_bytes:
             _start(start, done)
             return
-        # The exact estimate reads everything twice. A modest bound will do as long as it makes no response wait.
+        # Computing the exact size would read the data an extra time. Use a cheap upper bound instead, if it is small
+        # and the memory budget has room for it.
         bound = None if self._budget.is_tight else response_size_bound(self._store, request)
         if bound is not None and bound <= RESPONSE_PART_BYTES and self._budget.has_room(bound):
             self._charge(bound, start, done)
@@ -110,7 +111,8 @@ class LargeResponses:
         self._engine.add_job(estimate(), estimated)
 
     def _charge(self, size: int, start: Start, done: Done) -> None:
-        # One copy of the store fits beside it in memory. Only a txn that reads keys repeatedly can need more.
+        # Always allow a response as large as the whole store, because memory has room for one such copy. Only a txn
+        # that reads the same keys repeatedly can be larger.
         size_max = max(self._budget.capacity_bytes, whole_store_bytes(self._store))
         if size > size_max:
             done(errors.ResponseTooLargeError.of(size, size_max))

@@ -68,7 +68,8 @@ class Leases:
         try:
             ttl = self.renew_here(lease_id)
         except errors.NotLeaderError:
-            ttl = None  # the read index came from a new leader
+            # This member lost the leadership while it waited for the read index, so the renewal is forwarded below.
+            ttl = None
         if ttl is None:
             self._forwarder.renew(lease_id, done)
         else:
@@ -141,7 +142,9 @@ class Leases:
         raft = self._engine.raft
         machine = self._engine.machine
         if not raft.is_leader or machine.applied_term != raft.term:
-            return True  # only this leader's own checkpoints are known before they are applied
+            # Unapplied entries of another leader may contain lease checkpoints. This member tracks only the checkpoints
+            # that it proposed itself.
+            return True
         applied = machine.applied_index
         committed = raft.commit_index
         if applied == committed:

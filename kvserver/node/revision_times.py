@@ -76,7 +76,8 @@ class RevisionTimes:
 
     def ages(self) -> Iterator[tuple[float, int]]:
         """Yield (minimum age in seconds, revision) for the loaded samples, oldest first, for periodic compaction."""
-        newest = self._node.response_header().revision  # later revisions may have been lost and may be reused
+        # Cap the samples at the current revision. Later revisions belong to lost writes, and the store may reuse them.
+        newest = self._node.response_header().revision
         for age, revision in self._index.ages(self._present().unix_ms):
             yield age, min(revision, newest)
 
@@ -85,7 +86,8 @@ class RevisionTimes:
         while True:
             await self.sample()
             pause = -(self._wall_clock() + EARLY_SECONDS) % 1
-            await asyncio.sleep(pause if pause > EARLY_SECONDS else pause + 1)  # timers may fire a little early
+            # A very short pause means that the last timer fired early. Skip it, so that no second is sampled twice.
+            await asyncio.sleep(pause if pause > EARLY_SECONDS else pause + 1)
 
     async def sample(self) -> None:
         """Record the current revision, if the leader confirms it in time."""
@@ -116,7 +118,9 @@ class RevisionTimes:
             await saving
         was_open, self._is_open = self._is_open, False
         if was_open and self._saved < len(self._index):
-            self._save()  # safe to block: serving has ended, and an exiting interpreter cannot start threads
+            # Save without a thread, because an exiting interpreter cannot start one. Blocking is harmless once serving
+            # has ended.
+            self._save()
 
     def locate(self, request: LocateRequest, done: Done) -> None:
         """Return the samples that bracket the requested time and revisions."""

@@ -154,7 +154,7 @@ class LeadershipTransfer:
         able = [
             (progress.recent_active, progress.match, -member)
             for member, progress in raft.status().progress.items()
-            # Right after a quorum check, no member has responded yet.
+            # Each quorum check clears `recent_active`, so a member that was active before the last check counts too.
             if member in candidates and (progress.recent_active or progress.was_active)
         ]
         return -max(able)[-1] if able else 0

@@ -61,7 +61,8 @@ class LeaseCheckpoints:
         """Checkpoint the leases that are due in the next slice of the sweep."""
         if self._is_enabled and not self._is_proposing:
             if not self._unvisited:
-                self._unvisited = self._lessor.all()  # the next sweep starts
+                # The previous sweep has visited every lease, so start a new one.
+                self._unvisited = self._lessor.all()
             leases = self._unvisited
             some = leases[-limits.LEASE_LIST_SLICE :]
             del leases[-limits.LEASE_LIST_SLICE :]
@@ -103,20 +104,26 @@ class LeaseCheckpoints:
         return (
             self._settings.lease_checkpoints
             and self._raft.is_leader
-            and machine.applied_term == self._raft.term  # otherwise an earlier checkpoint may still be unapplied
+            # Until an entry of this term is applied, a checkpoint of an earlier leader may still be unapplied.
+            and machine.applied_term == self._raft.term
             and knows_format_4(machine.membership.cluster_version)
         )
 
     def _due(self, lease: Lease, *, at_shutdown: bool) -> int:
         """Return the seconds to record for a lease; 0 if no checkpoint is due."""
-        is_short = lease.ttl <= limits.LEASE_GRACE_SECONDS and not lease.is_inherited  # nearly every session
+        # Short leases, such as those of nearly all sessions, need no checkpoint unless inherited from an earlier
+        # leader.
+        is_short = lease.ttl <= limits.LEASE_GRACE_SECONDS and not lease.is_inherited
         if is_short or lease.expiry is None:
             return 0
         left = lease.expiry - self._machine.now
         if lease.is_inherited:
-            left -= self._settings.election_timeout_seconds  # the next leader adds its own extension
+            # Do not record the election timeout that this leader added to the lease, because the next leader adds it
+            # again.
+            left -= self._settings.election_timeout_seconds
         recorded = self._lessor.checkpoints.get(lease.lease_id, lease.ttl)
-        # Only the first checkpoint makes the next renewal a write, so later ones can be more frequent.
+        # After a lease's first checkpoint, its next renewal needs a log write. Further checkpoints add no such cost, so
+        # they can be more frequent.
         share = limits.LEASE_CHECKPOINT_FIRST_SHARE if recorded == lease.ttl else limits.LEASE_CHECKPOINT_NEXT_SHARE
         if not at_shutdown and recorded - left < min(share * recorded, limits.LEASE_CHECKPOINT_SECONDS):
             return 0
@@ -127,7 +134,9 @@ class LeaseCheckpoints:
         due = {lease.lease_id: seconds for lease in leases if (seconds := self._due(lease, at_shutdown=at_shutdown))}
         if due:
             for lease_id in self._being_revoked():
-                due.pop(lease_id, None)  # its id may be granted again before the checkpoint is applied
+                # Skip a lease that is being revoked. A new lease could get the same ID before the checkpoint is
+                # applied.
+                due.pop(lease_id, None)
         if not due:
             return
         batch = object()
@@ -136,7 +145,9 @@ class LeaseCheckpoints:
 
         def applied(result: Result) -> None:
             self._is_proposing = False
-            if not isinstance(result, errors.KvError):  # after a timeout the entry may still be applied
+            # After an error such as a timeout, the entry may still be applied, so its checkpoints stay marked as
+            # proposed.
+            if not isinstance(result, errors.KvError):
                 self._settle(due, batch)
 
         self._propose_as_leader(

@@ -95,8 +95,8 @@ SNAPSHOT_MARKER = 3
 SNAPSHOT_INSTALLED = 4
 """Commits a snapshot received from a peer. The log continues after it, and earlier entries are void."""
 
-_ENTRIES_HEADER = struct.Struct("<QQIB")  # first index, term of all, count, 1 when all are normal entries
-_ENTRY_HEADER = struct.Struct("<QQIBI")  # the same for a single entry, plus its length
+_ENTRIES_HEADER = struct.Struct("<QQIB")  # first index, common term, count, 1 if all are normal entries
+_ENTRY_HEADER = struct.Struct("<QQIBI")  # the fields above, then the length of the only entry
 _HARD_STATE = struct.Struct("<QQQ")  # term, vote, commit
 _MARKER = struct.Struct("<QQ")  # index, term
 _NAME = struct.Struct("<QI")  # auth revision, length of the user name
@@ -273,7 +273,8 @@ def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
     """
     first = entries[0]
     last = entries[-1]
-    if first is last and not first.type:  # fast path for a sequential client: 0.4 us instead of 2.9
+    # This fast path serves a client that sends one write at a time. It takes 0.4 microseconds instead of 2.9.
+    if first is last and not first.type:
         return [_ENTRY_HEADER.pack(first.index, first.term, 1, 1, len(first.data)) + first.data]
     if first.term != last.term:
         cut = next(position for position, entry in enumerate(entries) if entry.term != first.term)

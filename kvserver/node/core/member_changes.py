@@ -133,7 +133,8 @@ class MemberChanges:
     def _end(self, local: _LocalRequest, result: Result) -> None:
         if local in self._local_requests:
             del self._local_requests[local]
-            # The completion refers to the request, so only the garbage collector could free the two.
+            # `leader_call` refers back to `local`. Break that cycle, so that both are freed without the garbage
+            # collector.
             local.leader_call = None
             local.done(result)
 
@@ -154,7 +155,8 @@ class MemberChanges:
             self._withdraw(local.leader_call)
             for request in [request for request in self._requests if request.change == local.change]:
                 self._requests.remove(request)
-                request.done(errors.NotLeaderError())  # other requesters of the same change retry
+                # Another caller may have requested the same change. This error makes that caller retry.
+                request.done(errors.NotLeaderError())
         self._end(local, errors.DeadlineExceededError())
 
     def _error_without_quorum(self, change: ConfChange) -> KvError:
@@ -183,7 +185,8 @@ class MemberChanges:
         """Handle a request on the leader."""
         try:
             change = ConfChange.decode(payload)
-            MemberMessage.FromString(change.context)  # reject a malformed context before it is queued
+            # Parse the context only to reject a malformed one before the change is queued.
+            MemberMessage.FromString(change.context)
         except ConfChangeError as error:
             done(KvError(f"kvserver: {error}", Code.INVALID_ARGUMENT))
             return
@@ -232,7 +235,9 @@ class MemberChanges:
             except ConfChangeError as error:
                 result = KvError(f"kvserver: {error}", Code.FAILED_PRECONDITION)
             except ProposalDroppedError:
-                return  # an earlier change is not applied yet, or a leadership transfer is in progress
+                # An earlier change is not applied yet, or a leadership transfer is in progress. The request stays
+                # queued.
+                return
             except KvError as error:
                 result = error.as_result()
             requests.popleft()
@@ -282,7 +287,8 @@ class MemberChanges:
     def _proposed(self, request: _Request) -> Done:
         def done(result: Result) -> None:
             if isinstance(result, errors.LeaderChangedError):
-                result = errors.NotLeaderError()  # the change will never be applied, so retry on the next leader
+                # The change will never be applied. NotLeaderError makes the requester retry it on the next leader.
+                result = errors.NotLeaderError()
             request.done(result if isinstance(result, KvError) else self._members())
             self._advance()
 
@@ -319,7 +325,8 @@ def check_quorum_safety(membership: Membership, change: ConfChange, active: Coll
 
 
 def _check_growth(voters: list[Member], active: Collection[int], *, is_promotion: bool) -> None:
-    started = sum(_is_started(member) for member in voters) + is_promotion  # a promoted learner has started
+    # A learner that is being promoted has already started, so it counts as a started voter.
+    started = sum(_is_started(member) for member in voters) + is_promotion
     count = len(voters) + 1
     if is_promotion:
         if started < count // 2 + 1:
@@ -342,8 +349,9 @@ def _check_removal(voters: list[Member], member_id: int, active: Collection[int]
     remaining = [member for member in voters if member.member_id != member_id]
     if sum(map(_is_started, remaining)) < len(remaining) // 2 + 1:
         raise errors.MemberNotEnoughStartedError
+    # Removing an inactive member does not reduce the number of active voters.
     if member_id not in active:
-        return  # it is not part of the active quorum
+        return
     running = sum(member.member_id in active for member in voters)
     if running - 1 < 1 + (len(voters) - 1) // 2:
         raise errors.UnhealthyError

@@ -163,13 +163,16 @@ class Membership:
         urls = {url for member in others for url in member.peer_urls}
         newcomer = MemberMessage.FromString(change.context)
         if newcomer.isLearner and newcomer.name:
-            return  # validated by the cluster policy: a spare may reuse the URL of the voter it replaces; see ``move``
+            # A learner with a name marks a change that the autopilot has already validated, and that may reuse a peer
+            # URL. It admits a spare in place of a voter, or it moves a member (see `move`).
+            return
         if not urls.isdisjoint(newcomer.peerURLs):
             raise errors.PeerUrlExistsError
         if single.type is ConfChangeType.ADD_LEARNER_NODE:
             learners = sum(member.is_learner for member in others)
             if is_too_old(self.cluster_version or OLDEST_CLUSTER_VERSION, MANY_LEARNERS_VERSION):
-                # A log from this cluster version may hold a second learner that was rejected on apply.
+                # Older cluster versions rejected a second learner when its entry was applied. Their logs may hold such
+                # an entry, so the old limit still applies to them.
                 learners_max = LEARNERS_MAX
             if learners_max is not None and learners >= learners_max:
                 raise errors.TooManyLearnersError

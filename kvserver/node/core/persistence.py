@@ -107,8 +107,8 @@ class SnapshotSchedule:
         if index - self._index >= self._count and self.bytes_since >= self._bytes - limits.SNAPSHOT_SMALL_BYTES:
             self._wanted = True
         elif self.bytes_since >= self._log_bytes:
-            # Scale with the store, which may have shrunk since the last snapshot. This bounds both the log size and the
-            # write amplification.
+            # The log size that triggers a snapshot scales with the store, which may have shrunk since the last
+            # snapshot. This bounds both the size of the log and the write amplification.
             size = self._machine.store.size_bytes
             if self.bytes_since >= max(min(self._bytes, size), size // limits.SNAPSHOT_STATE_SHARE):
                 self._wanted = True
@@ -228,7 +228,9 @@ class GroupCommit:
             raft = self._raft
             # The log before the snapshot is about to be deleted and may hold the last hard state, so rewrite it.
             commit = min(raft.commit_index, raft.log.handed_stable)
-            if self._overtaken is not None:  # the entries on disk may be ones that the overtaken write replaces
+            # The marker is written ahead of a write that found no disk space. That write may replace entries that are
+            # on disk now, so the stored commit index must not cover those entries.
+            if self._overtaken is not None:
                 commit = raft.log.committed_limit() if raft.log.snapshot is None else raft.log.applied
             hard_state = HardState(raft.term, raft.vote, commit)
             self._last_marker = marker
@@ -261,7 +263,8 @@ class GroupCommit:
             self.is_blocked = False
         if write is None:
             return
-        # A snapshot marker releases log segments, so it does not wait for the next periodic retry.
+        # Writing a snapshot marker lets old log segments be deleted, so a pending marker triggers the retry
+        # immediately.
         is_retry_due = self._snapshots.marker is not None or self.ticks % limits.DISK_RETRY_TICKS == 0
         if self.awaits_retry and is_retry_due:
             self._requeue(write)

@@ -41,7 +41,7 @@ Proposal = tuple[bytes | None, object, Done | None, int]
 Place = TypeVar("Place", tuple[int, int], bytes)
 
 _IDENTITY = struct.Struct(">QQ")  # incarnation, sequence number
-_BATCH = struct.Struct("<QI")  # term, count; then the lengths
+_BATCH = struct.Struct("<QI")  # term, number of proposals (their lengths follow)
 
 _NOT_TAKEN = (errors.NotLeaderError, NotSentError)
 """Errors that guarantee that a batch of proposals was not appended and never will be."""
@@ -76,7 +76,8 @@ def decode_batch(payload: bytes) -> tuple[int, list[bytes]]:
     ):
         raise KvError("kvserver: a batch of proposals is malformed")
     if not all(log_records.is_forwardable(data[log_records.FORWARDED_BYTES :]) for data in datas):
-        # Once in the log, an unknown kind would crash every member that does not support it, at every start.
+        # Reject an entry of an unknown kind here. Once in the log, it would crash every member that does not support
+        # the kind, and again at every restart.
         raise errors.NotCapableError
     return term, datas
 
@@ -97,7 +98,8 @@ class PendingProposals:
         self._sequence = 0
         self.own: dict[int, Proposal] = {}
         self.waiting: deque[Proposal] = deque()
-        self._former: dict[tuple[int, int], tuple[int, Proposal]] = {}  # by index and term: indexes can repeat
+        # The keys are (index, term) pairs, because the same index can be used again in a later term.
+        self._former: dict[tuple[int, int], tuple[int, Proposal]] = {}
         self._sent: dict[bytes, tuple[int, Proposal]] = {}
         self.elsewhere = False
         """Whether proposals outside ``own`` may be waiting for an entry. The hot path checks only this flag."""
@@ -366,7 +368,9 @@ class ProposalForwarding:
             try:
                 index = self._raft.propose(data)
             except ProposalDroppedError:
-                return  # leadership transfer or full log: retry on the next tick or with the next leader
+                # Leadership is being transferred, or too much of the log is uncommitted. The proposal is retried on the
+                # next tick or with the next leader.
+                return
             self._proposals.appended(index)
 
     def _on_response(self, batch: _Batch, now: int, result: Result) -> None:
@@ -374,9 +378,11 @@ class ProposalForwarding:
         if isinstance(result, _NOT_TAKEN):
             self._proposals.refused(batch.identities)
             if batch.term == self._raft.term:
-                self._backoff_until = now + 1  # an earlier retry would be rejected again
+                # Wait for the next tick, because the same leader would reject an immediate retry too.
+                self._backoff_until = now + 1
             else:
-                self._wake()  # the next leader may accept them
+                # The term has changed, so retry immediately: the new leader may accept the proposals.
+                self._wake()
         elif isinstance(result, errors.TimeoutConnectionLostError):
             self._unconfirmed.append(batch)
         elif isinstance(result, KvError):

@@ -80,5 +80,6 @@ class AutoCompactor:
             last = samples.popleft()
             _, target = last
         if last is not None and not leads:
-            samples.appendleft(last)  # keep it in case this member becomes the leader
+            # Only the leader compacts. Keep the newest due sample, in case this member becomes the leader.
+            samples.appendleft(last)
         return target if leads and target > max(compacted, 1) else 0

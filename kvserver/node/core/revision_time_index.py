@@ -36,7 +36,8 @@ class RevisionTimeIndex:
     def add(self, unix_ms: int, revision: int) -> int:
         """Record the current revision, and return the sample's position. Samples before that position are unchanged."""
         times, revisions = self.unix_ms, self.revisions
-        if revisions and revision < revisions[-1]:  # the store lost writes and reuses their revisions
+        # If the revision went backwards, the store has lost writes and will reuse their revisions. Drop their samples.
+        if revisions and revision < revisions[-1]:
             kept = bisect_right(revisions, revision)
             del times[kept:], revisions[kept:]
             self._set_back = [place for place in self._set_back if place < kept]

@@ -57,7 +57,8 @@ class SnapshotTransfer:
                 self._raft.report_snapshot(receiver, ok=True)
                 self._wake()
             else:
-                # Back off: the receiver may be out of space, or busy with another snapshot.
+                # The transfer failed. Wait before retrying, because the receiver may be out of space or busy with
+                # another snapshot.
                 self._receivers.pop(receiver, None)
                 self._failed[receiver] = limits.STATE_RETRY_TICKS
 

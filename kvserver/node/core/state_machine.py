@@ -413,7 +413,9 @@ class StateMachine:
     def _apply_named(self, data: bytes, request: object) -> Result | Job:
         """Apply an entry from a user or the cluster itself, checking permissions if authentication is enabled."""
         name, who = self._latest_name
-        if data.startswith(name) and len(data) > len(name):  # safe: the prefix encodes its own length
+        # Reuse the decoded user of the previous entry if this entry has the same prefix. The prefix encodes its own
+        # length, so it cannot match a longer name.
+        if data.startswith(name) and len(data) > len(name):
             inner = data[len(name) :]
         else:
             user, revision, inner = log_records.decode_name(data)
@@ -505,8 +507,9 @@ class StateMachine:
         auth = self.auth
         if not auth.enabled:
             raise errors.AuthNotEnabledError
+        # Users or roles have changed since the password was verified, so the password may no longer be valid.
         if revision != auth.revision:
-            raise errors.AuthOldRevisionError  # the password may have changed
+            raise errors.AuthOldRevisionError
         auth.tokens.add(digest, name, self.now)
         return self.headers.framed(self.store.revision)
 
@@ -545,7 +548,8 @@ class StateMachine:
 
     def _apply_txn(self, data: bytes, request: object) -> Result | Job:
         if isinstance(request, Txn):
-            # Without a waiter, the txn was unpacked to check permissions or space, or is too large to prune.
+            # If no client on this member waits for the response, the txn's reads can be skipped. Such a txn arrives
+            # here already parsed if that was needed to check permissions or space, or if it was too large to prune.
             if not self._has_waiter and request.has_ranges and request.summary.is_plain and not request.is_long:
                 request.drop_reads()
         elif self._has_waiter or len(data) > TXN_BYTES_COUNTED_MAX:
@@ -629,7 +633,8 @@ class StateMachine:
         return job if request.physical else answer
 
     def _apply_revision_bump(self, data: bytes, request: object) -> Result:
-        if self.is_bump_pending:  # every member proposes one
+        # After a restore, every member proposes a revision bump. Only the first of these entries takes effect.
+        if self.is_bump_pending:
             self.is_bump_pending = False
             self.before_notify()
             self._add_job(self.store.bump(max(log_records.decode_revision(data), self.store.revision + 1)))
@@ -707,7 +712,8 @@ class StateMachine:
 
     def _apply_cluster_version(self, data: bytes, request: object) -> Result:
         version = data[1:].decode()
-        # Later entries of known kinds may follow that format's rules, and would have a different effect here.
+        # Stop if the cluster has moved to a newer data format. Even entries of known kinds may then follow new rules,
+        # and applying them by the old rules would make this member diverge.
         if (data_format := data_format_of(version)) > DATA_FORMAT:
             raise DataDirError(
                 f"the cluster has moved to data format {data_format}, but this version reads up to {DATA_FORMAT}: "

@@ -125,7 +125,8 @@ class DiskGuard:
             self._idle_ticks = limits.DISK_AMPLE_IDLE_TICKS
 
     def _report(self, limit: int) -> None:
-        self._recent_limits.append(max(limit, 1))  # 0 would mean that there is no limit
+        # Report at least 1 byte, because 0 would mean that there is no limit.
+        self._recent_limits.append(max(limit, 1))
         budgets = self._engine.space.budgets
         budgets.own_disk_bytes = max(self._recent_limits)
         write_bytes = budgets.own_disk_bytes // limits.DISK_WRITES_PER_STORE
@@ -148,11 +149,14 @@ class DiskGuard:
         return self._engine.machine.applied_index > self._snapshot_index and not self._engine.is_snapshotting
 
     def _early_snapshot_ended(self, result: Result) -> None:
-        if isinstance(result, KvError):  # the driver has logged it
+        # The snapshot failed. The driver has already logged the error, so only back off here.
+        if isinstance(result, KvError):
             self._snapshot_index = 0
             self._backoff_ticks = limits.DISK_SNAPSHOT_BACKOFF_TICKS
         else:
-            self._drop_fallback()  # not at the next tick: until it is gone, the log takes the room of the next snapshot
+            # Delete the previous snapshot and its log now, and not at the next tick. Until they are gone, new log
+            # writes use up the space that the next snapshot needs.
+            self._drop_fallback()
 
     def _snapshot_bytes(self) -> int:
         """Return the room for a snapshot, assuming that it does not compress."""
@@ -168,7 +172,8 @@ class DiskGuard:
         wanted = int(needed * (1 + limits.DISK_SNAPSHOT_GROWTH_SHARE))
         if self._saving_bytes:
             return max(wanted - self._saved_bytes, 0)
-        # The log must not wait for a snapshot that would free nothing, or that could never fit.
+        # Reserve space for the next snapshot only if that snapshot would let log segments be deleted, and could fit on
+        # the disk. Otherwise log writes would wait in vain.
         can_trim = self._wal.segment_count > 1 and self._has_new_state()
         least = needed - limits.DISK_MARGIN_USABLE_BYTES
         may_fit = free_bytes + self._foreign_bytes >= least or self._engine.space.is_removing

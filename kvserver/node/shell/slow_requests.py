@@ -43,7 +43,8 @@ class SlowRequests:
     def __init__(self, engine: Engine, monitor: Monitor) -> None:
         self._engine = engine
         self._monitor = monitor
-        # Start at zero, because rate() misses the first increase of a new series.
+        # Export each counter as 0 from the start, because Prometheus's rate() misses the first increase of a new
+        # series.
         self._counts: Counter[tuple[str, ...]] = Counter(
             {(name,): 0 for name in ("Range", "Put", "DeleteRange", "Txn")}
         )
@@ -76,7 +77,9 @@ class SlowRequests:
         """Return a request's duration in seconds by cause, largest first."""
         delays = self._monitor.delays
         window = (slow.started, now)
-        causes: dict[str, Iterable[Span]] = {"apply": delays.apply}  # first, because applying can overlap a disk write
+        # Applying entries can overlap with a disk write. "apply" is listed first, so that it is charged for the
+        # overlap.
+        causes: dict[str, Iterable[Span]] = {"apply": delays.apply}
         if slow.method in _WRITES:
             writes = within(
                 window, (*delays.disk, (now if delays.writing_since is None else delays.writing_since, now))
@@ -109,7 +112,8 @@ def _described(slow: SlowRequest) -> dict[str, object]:
     for name in ("key", "range_end"):
         if key := getattr(request, name, b""):
             fields[name.replace("_", "-")] = key[:KEY_BYTES_SHOWN_MAX].decode("utf-8", "backslashreplace")
-    if slow.method not in _WITH_PASSWORD:  # the size would reveal the password length
+    # Omit the size of a request that contains a password, because the size would reveal the password's length.
+    if slow.method not in _WITH_PASSWORD:
         fields["request-bytes"] = slow.request_bytes
     if isinstance(result, KvError):
         fields["error"] = result.message

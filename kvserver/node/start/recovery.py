@@ -105,7 +105,9 @@ class Recovery:
         """Check that the snapshot reaches the log's first entry, and otherwise name the file that would."""
         wal = self._wal
         previous_segment = segment_path(wal.directory, wal.first_segment - 1)
-        if not self.index.first_index and wal.first_segment > 1:  # the newest segment with entries is never released
+        # The newest segment that has entries is never deleted. If this log has no entries and does not begin with
+        # segment 1, a segment has been lost.
+        if not self.index.first_index and wal.first_segment > 1:
             raise IncompleteDataError(previous_segment, "is missing")
         recorded = SnapshotInfo(*max(self.markers, default=(0, 0)), size_bytes=0)
         begins = self.index.first_index or recorded.index + 1
@@ -127,7 +129,8 @@ class Recovery:
         ahead = self._snapshotter.newest_valid(lambda info: info.index > last_index)
         if ahead is None:
             return
-        # A force votes in a new term, saves its snapshot, and then records it. This one was interrupted before that.
+        # --force-new-cluster votes in a new term, saves a snapshot, and then records the snapshot in the log. A
+        # snapshot in a term without entries means that it was interrupted before the last step, so no log is missing.
         if ahead.term == self.hard_state.term > last_term:
             return
         voters = StateHeader.decode(next(self._snapshotter.open(ahead), b""), ahead.name).conf_state.voters

@@ -61,7 +61,8 @@ def replay_committed(
             size += len(entry.data)
             machine.replayed_bytes += len(entry.data)
             state = machine.conf_state
-            count = kept_entries if len(state.voters) > 1 or state.learners else 0  # a single member keeps none
+            # Applied entries are kept only so that other members can catch up, so a single member keeps none.
+            count = kept_entries if len(state.voters) > 1 or state.learners else 0
             while len(kept) > count or size > kept_bytes:
                 before = kept.popleft()
                 size -= len(before.data)
@@ -78,7 +79,8 @@ def replay(machine: StateMachine, entries: Iterable[Entry]) -> None:
     Raises:
         DataDirError: this version does not support an entry's kind.
     """
-    _finish_removals(machine)  # the snapshot may have been taken during a compaction
+    # Finish any compaction that was in progress when the snapshot was taken.
+    _finish_removals(machine)
     for are_puts, group in groupby(entries, _is_put):
         if are_puts and machine.takes_puts:
             _replay_puts(machine, group)
@@ -113,7 +115,8 @@ def _replay_puts(machine: StateMachine, entries: Iterator[Entry]) -> None:
 def _apply(machine: StateMachine, entry: Entry) -> None:
     result = machine.apply_without_waiter(entry)
     if isinstance(result, LongEntry):
-        with suppress(KvError):  # the entry also failed when it was first applied
+        # An error is the entry's normal result: the entry failed in the same way when it was first applied.
+        with suppress(KvError):
             run(result.steps)
     for change in machine.conf_changes:
         try:

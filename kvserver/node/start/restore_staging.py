@@ -73,7 +73,8 @@ class Staging:
             for path in self._foreign_paths(directory):
                 raise _in_the_way(path, directory)
         self._check_unused()
-        # If part of an old log stayed, the restore would reopen it instead of reading the backup.
+        # Delete what an interrupted restore left behind. If part of its log stayed, this restore would reopen that log
+        # instead of reading the backup.
         for directory in filter(Path.exists, self._moves):
             shutil.rmtree(directory)
 

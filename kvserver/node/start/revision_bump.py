@@ -37,7 +37,8 @@ def clock_revision(now: float, revision: int) -> int:
     >>> clock_revision(1_800_000_000, 7), clock_revision(1_800_000_000, 1_790_000_000_000_000)
     (6431040000000, 1800000000000000)
     """
-    # Some stores were once restored to the Unix time in microseconds. Only that clock is ahead of their revisions.
+    # A revision this large comes from an earlier restore that set it to the Unix time in microseconds. Keep using that
+    # scale, because the usual formula would give a lower revision.
     if revision >= LONG_REVISION_MIN:
         return int(now * 1_000_000)
     return int((now - limits.WALL_CLOCK_SECONDS_MIN) * limits.RESTORE_REVISIONS_PER_SECOND)

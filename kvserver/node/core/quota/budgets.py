@@ -94,7 +94,8 @@ class ClusterBudget:
         smallest = min(self._voters_disks().values(), default=inf)
         self.is_disk_exhausted = self.is_exhausted(smallest)
         above_data = self.stored_bytes / limits.SPACE_GROWTH_SHARE + limits.DISK_RESERVE_BYTES_MIN
-        # This floor never raises the limit, or reserve writes would push it up forever.
+        # When free disk space shrinks, the limit falls no lower than just above the stored data. That floor must not
+        # raise the limit, or writes into the reserve would keep pushing the limit up.
         self.disk_bytes = max(smallest, min(self.disk_bytes, above_data))
 
     @property
@@ -111,7 +112,7 @@ class ClusterBudget:
     def tightest(self) -> Limit:
         """Return the limit that is closest to stopping writes."""
         candidates = self._limits(self._voters_budgets(), self._voters_disks())
-        # Among equal members, stay with the one that the alarm names.
+        # If several members are equally full, prefer the one that the space alarm already names.
         named = self._machine.space.alarm_member or self._member_id
         return max(candidates, key=lambda limit: (limit.used, -limit.size_bytes, limit.member_id == named))
 
@@ -120,7 +121,8 @@ class ClusterBudget:
         budgets = {member: budget for member, budget in self._budgets().items() if member == learner_id}
         disks = {member: size for member, size in self._disks().items() if member == learner_id}
         used_now = self.tightest().used
-        # If growth has already stopped, an equally full member changes nothing, and a missing voter is worse.
+        # If the cluster is already too full to grow, accept a learner that is equally full. Promoting it blocks no
+        # further writes, whereas a missing voter reduces fault tolerance.
         tolerated = limits.SPACE_GROWTH_SHARE if used_now <= limits.SPACE_RESUME_SHARE else max(used_now, 1.0)
         for limit in self._limits(budgets, disks):
             is_exhausted = limit.kind is LimitKind.DISK and self.is_exhausted(limit.size_bytes)

@@ -167,7 +167,9 @@ class SpaceManager:
         self._undo_window.observe(self.usage().total)
         has_fallen = self.budgets.disk_bytes < disk_bytes * (1 - limits.DISK_REPUBLISH_SHARE)
         if has_fallen and self._machine.store.size_bytes > self.budgets.disk_bytes:
-            self._undo_window.close()  # the disk needs the room, or no snapshot could be saved
+            # Let compaction remove the history that is kept for undo. Otherwise the disk would have no room for a
+            # snapshot.
+            self._undo_window.close()
 
     # -- proposals ------------------------------------------------------------------------------------------------
 
@@ -246,7 +248,8 @@ class SpaceManager:
         is_mixed = not knows_format_5(self._machine.membership.cluster_version)
         disk_limits_cluster = self.is_auto and is_disk_smaller and not self._is_learner
         if is_mixed and disk_limits_cluster:
-            # Data format 4 has no disk limit, so it is published as a quota, which counts even for a learner.
+            # Data format 4 cannot store a disk limit, so this member publishes the limit as its quota. A learner does
+            # not, because members of that format apply a learner's quota to the whole cluster.
             if published is not None and not _differs(published.quota_bytes, disk_bytes):
                 disk_bytes = published.quota_bytes
             budget = budget._replace(quota_bytes=disk_bytes)

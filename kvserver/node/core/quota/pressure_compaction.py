@@ -53,7 +53,8 @@ class PressureCompactor:
         store = self._store
         oldest = max(store.compact_revision, 1)
         revision = store.log.revision_after(oldest, max(excess, _STEP_MIN))
-        if revision == oldest:  # only a gap is left
+        # The log has no entries after `oldest`, only unused revision numbers, so compact up to the current revision.
+        if revision == oldest:
             revision = store.revision
         kept_after = self._undo_window.revision
         if kept_after > oldest:
