@@ -38,7 +38,8 @@ async def create_key(client: Client, key: str, value_bytes: int, commit: Callabl
         if not is_store_full(error):
             raise
     lease_id = await client.grant_lease(TEMPORARY_SECONDS)
-    # The reserve admits a companion that is about as large as the leased key's name.
+    # A full store admits a permanent key that is about as large as the name of a leased key in the same txn. So the
+    # temporary key's name is padded to the size of the permanent key and its value.
     temporary = f"{key.rpartition('/')[0]}/~{lease_id:x}".ljust(len(key) + value_bytes, "~")
     try:
         return await commit([Put(temporary, "", lease=lease_id)])

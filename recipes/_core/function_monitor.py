@@ -58,7 +58,8 @@ class FunctionMonitor:
         self._failing = ProblemReporter(client, for_recipe(logger, recipe), "function_failing", subject)
         self._hung = ProblemReporter(client, for_recipe(logger, recipe), "function_hung", subject)
         self._failures = 0
-        self._running: dict[MonitoredCall, float] = {}  # with the time at which each began, oldest first
+        # This maps each running call to its start time, oldest first.
+        self._running: dict[MonitoredCall, float] = {}
         self._timer_loop: asyncio.AbstractEventLoop | None = None
         self._is_hung = False
         register_after_fork(self)
@@ -117,9 +118,11 @@ class FunctionMonitor:
         return now() - min(self._running.copy().values(), default=now())
 
     def _on_timer(self) -> None:
-        self._timer_loop = None  # first, so that a call which begins meanwhile sets its own timer
+        # Mark the timer as expired first, so that a call that begins meanwhile on another thread starts a new timer.
+        self._timer_loop = None
         if not self._running:
-            self._hung.clear()  # in case the call ended while it was being reported
+            # The problem may still be active if the hung call ended while it was being reported.
+            self._hung.clear()
             return
         seconds = self._longest_seconds()
         if seconds >= HUNG_SECONDS:

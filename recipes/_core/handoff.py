@@ -81,7 +81,8 @@ class Handoff(Txn):
         for found in writes:
             for write in found:
                 if write.key in repeated:
-                    # The two branches of one txn may write the same key.
+                    # A txn may not put one key twice, except in its two branches. So each earlier put is nested in the
+                    # `otherwise` branch of the next one.
                     puts[write.key] = [Txn(write.when, [write.put], puts.get(write.key, []))]
         if not puts:
             return list(branch)
@@ -96,7 +97,8 @@ def _shared_writes(operations: Sequence[Operation], when: Sequence[Compare]) -> 
                 yield replace(shared, when=[*when, *shared.when])
         elif isinstance(operation, Txn):
             yield from _shared_writes(operation.then, [*when, *operation.when])
-            # Conditions cannot be negated. A needless put may report a gap too many, but never hides one.
+            # Conditions cannot be negated, so the writes of `otherwise` get only the outer conditions. A needless put
+            # may make a subscriber report a gap that does not exist, but it never hides a real gap.
             yield from _shared_writes(operation.otherwise, when)
 
 
@@ -116,7 +118,8 @@ async def receipt_lease(client: Client, receipts: str, timeout: float | timedelt
     """Return the lease for the receipts under a prefix."""
     try:
         return await _shared_lease(client, receipts).verified(timeout=timeout)
-    except OutcomeUnknownError as error:  # an unused lease expires
+    except OutcomeUnknownError as error:
+        # The lease may have been granted, but an unused lease expires. So the caller can treat this as a plain failure.
         raise UnavailableError(f"no lease for the receipts in {receipts}: {error}") from error
 
 
@@ -136,7 +139,9 @@ async def reserve_revision(client: Client, receipts: str, timeout: float | timed
                 lease.drop(lease_id)
             else:
                 return lease_id, written.revision - 1
-    except OutcomeUnknownError as error:  # the lease and its key expire
+    except OutcomeUnknownError as error:
+        # The write may have been applied, but the lease and its key expire. So the caller can treat this as a plain
+        # failure.
         raise UnavailableError(f"no lease for the receipts in {receipts}: {error}") from error
 
 

@@ -42,7 +42,8 @@ class ProblemReporter:
         self._subject = subject
         self._is_inherited = inherited
         self._warned_at: list[float] = []
-        self._is_logged = False  # whether the last log line says that the problem is active
+        # This is True while the last line that was logged says that the problem is active.
+        self._is_logged = False
 
     @property
     def is_active(self) -> bool:

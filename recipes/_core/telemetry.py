@@ -69,7 +69,7 @@ class Sending:
             attributes = _messaging("send", self._destination)
             if self._count > 1:
                 attributes["messaging.batch.message_count"] = self._count
-            # Headers of another type are rejected by the operation itself.
+            # Headers that are not a mapping are ignored here, because the enqueue or the publish rejects them itself.
             headers = self.headers if isinstance(self.headers, Mapping) else {}
             own = _own_span(headers)
             if own is not None and _is_forwarded(own):
@@ -158,7 +158,8 @@ class AttemptTrace:
         attributes = self._labels()
         attributes["recipes.attempt"] = fields["attempt"]
         links = _ambient()
-        parent = context.Context()  # never the worker's own span, which would collect every job in one trace
+        # Start from an empty context. With the worker's own span as the parent, all jobs would end up in one trace.
+        parent = context.Context()
         if self._message is None:
             name = f"cron {fields['cron_job']}"
             kind = trace.SpanKind.INTERNAL
@@ -189,7 +190,8 @@ class AttemptTrace:
 
         The first ``Exception`` wins: a cancellation may turn out to be a lost session, and a nack follows its cause.
         """
-        if error is None or not self._depth:  # only end() releases the error, and with it the handler's frames
+        # Store no error outside an attempt. Only `end` drops it, so it would keep the handler's frames alive.
+        if error is None or not self._depth:
             return self
         if self._error is None or _rank(error) > _rank(self._error):
             self._error = error
@@ -223,7 +225,9 @@ class AttemptTrace:
             task = self._task
             self._span = None
             self._task = None
-            if task is not None and asyncio.current_task(task.get_loop()) is task:  # a blocking caller has two tasks
+            # Only the task that attached the context can detach it. A blocking caller begins and ends the attempt in
+            # different tasks.
+            if task is not None and asyncio.current_task(task.get_loop()) is task:
                 context.detach(self._tokens[0])
             _end(span, cause)
 
@@ -342,7 +346,8 @@ def _carrier(span: Span | None) -> dict[str, str]:
     """Return the headers for the current baggage and a span, by default the current one."""
     carrier: dict[str, str] = {}
     with _contained():
-        from opentelemetry import propagate, trace  # raises if OTEL_PROPAGATORS names one that is not installed
+        # This import raises if OTEL_PROPAGATORS names a propagator that is not installed.
+        from opentelemetry import propagate, trace
 
         propagate.inject(carrier, None if span is None else trace.set_span_in_context(span))
     return carrier
@@ -363,7 +368,8 @@ def _own_span(headers: Mapping[str, str]) -> Span | None:
     from opentelemetry import trace
 
     others = by_lowercase_name(headers)
-    others.pop("baggage", None)  # parsing it would log warnings about the members of other tools
+    # Leave out the baggage header, because parsing it would log warnings about entries that other tools have added.
+    others.pop("baggage", None)
     if not others:
         return None
     span = trace.get_current_span(_extract(others))
@@ -454,7 +460,8 @@ def _end(span: Span, error: BaseException | str | None) -> None:
     if isinstance(error, Exception):
         try:
             span.record_exception(error)
-        except Exception as failure:  # its __str__ raises
+        except Exception as failure:
+            # Recording fails if the exception's `__str__` raises.
             logger.debug("could not record a %s in its span: %r", type(error).__name__, failure)
     with _contained():
         span.end()

@@ -54,7 +54,8 @@ def _unique_matches(old: Sequence[Hashable], new: Sequence[Hashable]) -> list[tu
     """Return the longest series of items that occur once on each side, and in the same order."""
     old_counts, new_counts = Counter(old), Counter(new)
     places = {item: index for index, item in enumerate(old) if old_counts[item] == new_counts[item] == 1}
-    # For each length of a series, `ends` has the lowest old index at which one ends.
+    # This finds the longest increasing subsequence. `ends[n]` is the lowest old index at which a series of n + 1 items
+    # ends.
     ends: list[int] = []
     preceding: dict[int, int] = {}
     partners = {places[item]: index for index, item in enumerate(new) if item in places}

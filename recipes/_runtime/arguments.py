@@ -197,7 +197,8 @@ def id_text(id: str | int | UUID) -> str:
         if len(id.encode("utf-8", "surrogateescape")) > ID_BYTES_MAX:
             raise ValueError(f"id={id[:40]!r}...: must be at most {ID_BYTES_MAX} bytes; hash a longer id")
         return id
-    from uuid import UUID  # not at the top, because kvctl loads this module at every start
+    # The import is local, because kvctl loads this module at every start and should start quickly.
+    from uuid import UUID
 
     if isinstance(id, bool) or not isinstance(id, int | UUID):
         raise TypeError(f"id: expected a str, an int or a UUID, not {type(id).__name__}; convert it with str()")
@@ -267,7 +268,8 @@ class TimeLimit:
     ) -> None:
         try:
             await self._limit.__aexit__(kind, error, traceback)
-        except TimeoutError:  # only this timeout: the body's errors are not raised here
+        except TimeoutError:
+            # This catches only the expiry of this time limit, because `__aexit__` does not re-raise the body's errors.
             raise self._error(self._sentence(f"{self._timeout:g} s")) from None
 
 
@@ -275,7 +277,8 @@ def author() -> str:
     """Return the user running this process, as ``user@host``."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError, ImportError):  # a container without a passwd file, Windows without USERNAME
+    except (KeyError, OSError, ImportError):
+        # The user has no name in a container without a passwd entry, or on Windows without USERNAME.
         user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
     return f"{user}@{socket.gethostname()}"
 

@@ -86,7 +86,8 @@ class _Backlog:
     def handle(self, record: logging.LogRecord) -> None:
         """Pass a record to the handler, now or once the handler is free."""
         if self._has_standard_handle:
-            # As in that method, the filters run without the handler's lock: one may wait for a thread that is logging.
+            # As in `logging.Handler.handle`, the filters run without the handler's lock, because a filter may wait for
+            # a thread that is logging.
             try:
                 result = self._handler.filter(record)
             except Exception:
@@ -135,7 +136,8 @@ class _Backlog:
             return False
         self._busy.running += 1
         try:
-            if self.records:  # A finalizer may have logged meanwhile, and so have emitted them all.
+            # A finalizer may have logged meanwhile, which emits the waiting records and can leave none.
+            if self.records:
                 context, record = self.records.popleft()
                 context.run(self._emit, record)
         finally:
@@ -155,7 +157,8 @@ class _Backlog:
             else:
                 self._handler.handle(record)
         except Exception:
-            # A refused blocking call, for example, must not abort the code that logs, which may be renewing a lease.
+            # A handler's error, such as a refused blocking call, must not abort the code that logs, which may be
+            # renewing a lease.
             self._handler.handleError(record)
 
     def _end(self) -> None:
@@ -187,8 +190,10 @@ class _Diversion:
         if stand_in is self._source:
             return True
         filters = self._source.filters
-        stand_in.filters = filters[filters.index(self) + 1 :]  # Any that were inserted in front have already run.
-        # This is the rest of `Logger.handle`. On Python 3.13.4 and 3.13.5, a nested call of it would drop the record.
+        # Keep only the filters after this one, because any that were inserted before it have already run.
+        stand_in.filters = filters[filters.index(self) + 1 :]
+        # The next lines repeat the end of `Logger.handle`. On Python 3.13.4 and 3.13.5, a nested call of that method
+        # would drop the record.
         if result := stand_in.filter(record):
             stand_in.callHandlers(result if isinstance(result, logging.LogRecord) else record)
         return False

@@ -19,14 +19,18 @@ _FAILOVER_TEXTS = (NO_LEADER_TEXT, LEARNER_TEXT, "not a primary lessor")
 
 _OVERLOAD_TEXTS = (
     "etcdserver: too many requests",
-    "RST_STREAM with error code: INTERNAL_ERROR",  # this process was too slow to read a large response
+    # The server resets the stream if this process is too slow to read a large response.
+    "RST_STREAM with error code: INTERNAL_ERROR",
 )
 
 _STALE_TEXTS = (
-    "etcdserver: invalid auth token",  # it expired, or the password was changed
-    "etcdserver: user name is empty",  # auth was enabled while the program ran
-    "etcdserver: revision of auth store is old",  # a signed token, after any change of users or roles
-    # The same three errors where etcd 3.5.1 does not translate them, as in the Snapshot call.
+    # The token has expired, or the password was changed.
+    "etcdserver: invalid auth token",
+    # Authentication was enabled while the program was running.
+    "etcdserver: user name is empty",
+    # A signed token is outdated after any change of users or roles.
+    "etcdserver: revision of auth store is old",
+    # These are the same three errors in the wording that etcd 3.5.1 uses for some calls, such as Snapshot.
     "auth: invalid auth token",
     "auth: user name is empty",
     "auth: revision in header is old",
@@ -54,7 +58,8 @@ _LONG_PASSWORD_TEXT = "bcrypt: password length exceeds 72 bytes"
 
 _NO_ROOM_FOR_REQUEST_TEXTS = (
     "etcdserver: too many requests",
-    "etcdserver: mvcc: database space exceeded",  # but see recipes.errors.may_have_written
+    # The one write that exceeds the quota is applied despite this error; see `recipes.errors.may_have_written`.
+    "etcdserver: mvcc: database space exceeded",
     "grpc: received message larger than max",
     "grpc: received message after decompression larger than max",
 )

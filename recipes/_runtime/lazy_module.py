@@ -16,6 +16,7 @@ class LazyModule:
         self._name = name
 
     def __getattr__(self, name: str) -> object:
-        if name.startswith("_"):  # tools probe a module's globals for attributes such as __wrapped__
+        # Tools probe a module's globals for attributes such as `__wrapped__`, which must not trigger the import.
+        if name.startswith("_"):
             raise AttributeError(name)
         return getattr(import_module(self._name), name)

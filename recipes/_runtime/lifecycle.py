@@ -284,7 +284,7 @@ async def first_of(*steps: Awaitable[object]) -> None:
             task.cancel()
         results = await asyncio.gather(*tasks, return_exceptions=True)
     for result in results:
-        # Exits have already reached the caller of the event loop.
+        # SystemExit and KeyboardInterrupt are not re-raised, because asyncio has already raised them out of the loop.
         if isinstance(result, BaseException) and not isinstance(result, (asyncio.CancelledError, *EXITS)):
             raise result
 

@@ -39,7 +39,8 @@ def get_logger(name: str) -> logging.Logger:
 
     def make_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
         fields: Mapping[str, object] = {}
-        if len(args) > _EXTRA:  # ``Logger._log`` passes all arguments by position
+        # `Logger._log` passes all arguments by position, so `extra` is in `args`.
+        if len(args) > _EXTRA:
             fields = args[_EXTRA] or {}
             args = (*args[:_EXTRA], None, *args[_EXTRA + 1 :])
         record = type(logger).makeRecord(logger, *args, **kwargs)
@@ -80,7 +81,8 @@ class _RecipeView(logging.Logger):
     __slots__ = ("_recipe",)
 
     def __init__(self, logger: logging.Logger, recipe: logging.Logger) -> None:
-        self.__dict__ = vars(logger)  # shared, so that later changes to the logger apply to the view
+        # The view shares the logger's attribute dict, so that later changes to the logger apply to the view too.
+        self.__dict__ = vars(logger)
         self._recipe = recipe
 
     @property
@@ -118,11 +120,13 @@ class _RecipeView(logging.Logger):
 def _escape_message(record: logging.LogRecord) -> None:
     try:
         message = record.getMessage()
-    except Exception:  # an argument's __str__ raised: the handler meets the same error and reports it
+    except Exception:
+        # An argument's `__str__` has raised. The logging handler will get the same error, and report it.
         return
     if message.isprintable():
         return
-    if isinstance(record.args, tuple):  # keep the template, by which error trackers group records
+    # Escape the template and the arguments separately, because error trackers group records by their template.
+    if isinstance(record.args, tuple):
         record.msg = readable(str(record.msg))
         record.args = tuple(value if isinstance(value, Number) else _Escaped(value) for value in record.args)
     else:

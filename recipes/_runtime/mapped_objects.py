@@ -36,7 +36,8 @@ def mapped_objects(payload: object) -> Iterator[tuple[object, Any, tuple[str, ..
     This sends no query. If the caller loads fields of the object that it was given, they are searched too.
     The state is None for a partial copy, such as ``row.copy(include=...)``.
     """
-    seen: dict[int, object] = {}  # It keeps the values alive, so that their ids stay unique.
+    # The dict keeps the visited values alive, so that their IDs stay unique.
+    seen: dict[int, object] = {}
     waiting: list[Any] = [payload]
     for value in waiting:
         kind: type = type(value)
@@ -44,7 +45,8 @@ def mapped_objects(payload: object) -> Iterator[tuple[object, Any, tuple[str, ..
             continue
         seen[identity] = value
         if (fields := _serialized_fields(kind)) is not None:
-            attributes = getattr(value, "__dict__", {})  # Pydantic warns when a deprecated field is read.
+            # Fields are read from `__dict__`, because pydantic warns when a deprecated field is read as an attribute.
+            attributes = getattr(value, "__dict__", {})
             if "_sa_instance_state" in attributes or "_sa_class_manager" in kind.__dict__:
                 yield value, attributes.get("_sa_instance_state"), fields
                 waiting += map(attributes.get, fields)

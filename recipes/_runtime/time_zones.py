@@ -56,5 +56,6 @@ def with_standard_zone(moment: datetime) -> datetime:
 def to_utc(local: datetime) -> datetime:
     """Convert a wall time. One in a skipped hour is shifted forward by the gap, whichever library has the zone."""
     moment = local.astimezone(UTC)
-    shifted_back = local - moment.astimezone(local.tzinfo)  # within one zone, this compares wall times
+    # Subtracting two datetimes of the same zone compares their wall times.
+    shifted_back = local - moment.astimezone(local.tzinfo)
     return moment + max(shifted_back, timedelta(0))

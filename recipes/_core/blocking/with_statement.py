@@ -21,7 +21,8 @@ from typing import Any, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_LOOKS_UP_EXIT = opmap.get("BEFORE_WITH", opmap.get("LOAD_SPECIAL"))  # the second since Python 3.14
+# This is the opcode with which a `with` statement looks up `__exit__`. It is LOAD_SPECIAL since Python 3.14.
+_LOOKS_UP_EXIT = opmap.get("BEFORE_WITH", opmap.get("LOAD_SPECIAL"))
 
 
 class WithStatement:

@@ -68,9 +68,11 @@ class _LatePut:
         try:
             time_limit = [] if self._is_unique else [asyncio.sleep(LATE_SECONDS)]
             await first_of(self._retry(self._watch), *time_limit, self._lease.lost.wait())
-            await self._retry(self._delete_if_orphaned)  # an outage may have hidden a put from the watch
+            # Check once more, because an outage may have hidden a put from the watch.
+            await self._retry(self._delete_if_orphaned)
         except (RuntimeError, StopAsyncIteration):
-            if not self._client._core.channel.closed:  # otherwise the key expires with the lease
+            # These errors are expected if the client was closed. The key then expires with the lease.
+            if not self._client._core.channel.closed:
                 raise
 
     async def _retry(self, step: Callable[[], Awaitable[object]]) -> None:
@@ -97,7 +99,8 @@ class _LatePut:
             poll,
             puts=True,
             is_absolute=True,
-            has_fallback=not self._is_unique,  # A watch without a time limit must cause no requests.
+            # The watch of a unique key has no time limit, so it must not also poll the server.
+            has_fallback=not self._is_unique,
             skip_while=lambda: self._is_in_use(self._key),
             timeout=None,
             what=f"a delayed put of {self._key!r} may still arrive",
@@ -109,7 +112,8 @@ class _LatePut:
         for item in found.kvs:
             has_late_value = self._value_hashes is None or hash(item.value) in self._value_hashes
             if has_late_value and item.lease == self._lease.lease_id and not self._is_in_use(self._key):
-                request = TxnRequest()  # guarded, because a new owner may put the key meanwhile
+                # The deletion is conditional, because a new owner may put the key meanwhile.
+                request = TxnRequest()
                 request.compare.add(key=self._key, target=Compare.MOD, mod_revision=item.mod_revision)
                 request.success.add().request_delete_range.key = self._key
                 await self._client.rpc.kv.txn(request)

@@ -67,7 +67,8 @@ class RecordWriter:
                     continue
                 self._note_denial(error)
             except RuntimeError:
-                if self._client._core.channel.closed:  # the process is exiting
+                # A closed channel means that the process is exiting, so the error is expected.
+                if self._client._core.channel.closed:
                     return
                 raise
             else:

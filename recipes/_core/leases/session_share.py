@@ -60,12 +60,13 @@ class SessionShare(Session):
         self._full_prefixes = tuple(map(self._full_key, prefixes))
         self._release = release
         self._attached: OrderedDict[bytes, None] = OrderedDict()
-        self._bound_to = lease  # during a move, the old lease still has keys
+        # This is the lease that has the existing keys. During a move to a new lease, it is still the old one.
+        self._bound_to = lease
         self._reason = ""
         self._lease_id = TrackedLeaseId(lease.lease_id, self._attach, self.pending)
         lease.add_listener(self._changed)
 
-    # state
+    # The session's state
 
     def _unnamed_lease_id(self) -> int:
         return self._lease_id
@@ -98,7 +99,8 @@ class SessionShare(Session):
         if not self._reason:
             is_lost = self._bound_to.state is SessionState.LOST
             self._reason = self.loss if is_lost else f"session {self.lease.lease_id:x} is lost: {why}"
-        self._lease_id = new_lease_id()  # no server knows it, so later writes fail as they do with a revoked lease
+        # No server knows this new ID, so later writes fail as they would with a revoked lease.
+        self._lease_id = new_lease_id()
         self._bound_to.remove_listener(self._changed)
         self._changed(SessionState.LOST)
 
@@ -109,7 +111,7 @@ class SessionShare(Session):
             self.end(CLOSED)
             await self._release(self)
 
-    # keys
+    # Tracking the share's keys, and moving them to another lease
 
     def _full_key(self, key: str) -> bytes:
         return self.client.namespace + to_bytes(key)
@@ -140,7 +142,8 @@ class SessionShare(Session):
         """Attach the existing keys to the new lease. They keep their values and their fencing tokens. Idempotent."""
         old = self._bound_to
         keys = list(self._attached)
-        for prefix in self.prefixes:  # the server does not list a lease with a key that the user may not read
+        # Scan the prefixes, because the server refuses to list a lease's keys if the user may not read one of them.
+        for prefix in self.prefixes:
             async for item in live_scan(self.client, prefix, None):
                 if item.lease_id == old.lease_id:
                     keys.append(self.client.namespace + item.raw_key)

@@ -99,7 +99,8 @@ class _LoopThread:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._lock = _thread.RLock()  # gevent's is written in Python, so an interrupt can leave it held
+        # This is a native lock. gevent's lock is written in Python, so an interrupt could leave it held.
+        self._lock = _thread.RLock()
         self._expects_threads = False
         self.started: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
 
@@ -118,7 +119,8 @@ class _LoopThread:
                         from recipes._runtime.event_loops.uwsgi_master import park_during_forks
 
                         park_during_forks(loop)
-                else:  # a signal handler on this thread started a loop first
+                else:
+                    # A signal handler on this thread has started a loop meanwhile, so the new one is not needed.
                     loop.call_soon_threadsafe(loop.stop)
             return self.started[0]
 
@@ -179,7 +181,9 @@ def background_loop() -> asyncio.AbstractEventLoop:
     started = _background.started
     if started is not None:
         return started[0]
-    _leases.loop()  # now, because an atexit handler that takes the first lock may no longer start a thread
+    # Start the lease loop now too. The first lock may be taken in an atexit handler, which can no longer start a
+    # thread.
+    _leases.loop()
     return _background.loop()
 
 
@@ -210,7 +214,8 @@ def post_after_fork(function: Callable[[], object]) -> None:
         background_loop().call_soon_threadsafe(call_after_hooks)
 
     if uses_gevent():
-        # gevent's subprocess runs the fork hooks too. Its child never yields, so it starts no thread before exec.
+        # gevent's subprocess module runs the fork hooks too. Its child never yields before exec, so starting from a
+        # greenlet avoids a thread in that child.
         sys.modules["gevent"].spawn(start)
     else:
         start()
@@ -229,7 +234,8 @@ def post(function: Callable[[T], object], argument: T) -> None:
             started[0].call_soon_threadsafe(function, argument)
         except RuntimeError:
             if not started[0].is_closed():
-                raise  # from a signal handler
+                # The loop is open, so the error came from a signal handler of the application.
+                raise
             logger.debug("the background loop has stopped")
 
 
@@ -356,7 +362,8 @@ def _install_child_exit_hooks() -> None:
         return
     _child_hooks_installed = True
     if processes is not None:
-        add_finalizer(_stop, priority=0)  # after the application's finalizers, which have higher priority
+        # Priority 0 makes this run after the application's finalizers, which have a higher priority.
+        add_finalizer(_stop, priority=0)
     if celery is not None:
         celery.worker_process_shutdown.connect(_stop_with_celery, weak=False)
 
@@ -397,6 +404,6 @@ def _stop() -> None:
         run_blocking(_end_all(), _leases.started[0], STOP_SECONDS_MAX)
     except TimeoutError:
         logger.warning("the cluster did not respond at process exit; held keys will expire with their leases")
-    # This loop goes first, because its cleanup may still wait for the lease loop.
+    # The background loop stops first, because its cleanup may still wait for the lease loop.
     _background.stop(STUCK_STOP_SECONDS if keys_in_use() else STOP_SECONDS_MAX)
     _leases.stop()

@@ -83,7 +83,9 @@ def _shut_down_executors() -> None:
 
 def _unblock_threads() -> None:
     """Run the remaining finalizers and terminate the daemon processes, since a thread may be waiting for either."""
-    if not _has_threads():  # Only executors had threads, so the hooks can still use managers and queues.
+    # If no thread is left to wait for, skip this, so that the exit hooks can still use multiprocessing's managers and
+    # queues.
+    if not _has_threads():
         return
     import_module("multiprocessing.util")._run_finalizers(0)
     for child in import_module("multiprocessing").active_children():

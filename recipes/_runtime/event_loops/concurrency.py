@@ -61,8 +61,10 @@ def prepare_for_late_patch() -> None:
     hangs or recurses without end.
     """
     try:
-        subscribers = import_module("zope.event").subscribers  # where gevent announces its patches
-    except ImportError:  # so gevent is not installed
+        # gevent announces its monkey patches to the subscribers of zope.event.
+        subscribers = import_module("zope.event").subscribers
+    except ImportError:
+        # gevent depends on zope.event, so gevent is not installed either.
         return
     if _on_gevent_event not in subscribers:
         subscribers.append(_on_gevent_event)
@@ -149,7 +151,8 @@ def start_os_thread(target: Callable[[], object], name: str, *, daemon: bool) ->
         start_native_thread(target, ())
     else:
         thread = threading.Thread(target=target, name=name, daemon=daemon)
-        Context().run(thread.start)  # since Python 3.14, threads may inherit the context
+        # Start the thread in an empty context, because since Python 3.14 a thread may inherit the caller's context.
+        Context().run(thread.start)
 
 
 def exit_thread() -> NoReturn:
@@ -157,7 +160,8 @@ def exit_thread() -> NoReturn:
     if is_gevent_patched() and isinstance(threading.current_thread(), threading._DummyThread):
         gevent = sys.modules["gevent"]
         if isinstance(gevent.getcurrent(), gevent.Greenlet):
-            raise gevent.GreenletExit  # gevent would raise a SystemExit again in the main greenlet.
+            # A greenlet ends with GreenletExit, because gevent would re-raise a SystemExit in the main greenlet.
+            raise gevent.GreenletExit
     raise SystemExit
 
 

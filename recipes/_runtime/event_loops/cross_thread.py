@@ -57,7 +57,8 @@ class RemoteCall(Generic[T]):
         self.task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[T]) -> None:
-        # The task must be freed on this thread. On the caller's, its finalizers would swallow an interrupt.
+        # Drop the task here, so that it is freed on the loop's thread. On the caller's thread, an interrupt that
+        # arrived during one of its finalizers would be swallowed.
         self.task = None
         if task.cancelled():
             self._fail(asyncio.CancelledError())
@@ -97,7 +98,8 @@ class RemoteCall(Generic[T]):
         try:
             raise self._error
         finally:
-            del self._error  # its traceback refers to this frame
+            # Break the reference cycle: the error's traceback refers to this frame, and so to `self`.
+            del self._error
 
 
 class BlockingRemoteCall(RemoteCall[T]):

@@ -54,7 +54,7 @@ def call_unless_exiting(function: Callable[[], object]) -> bool:
 def _wait_for_calls() -> None:
     global _is_waiting
     _is_waiting = True
-    # The lease clock keeps running if a test has frozen `time.monotonic`.
+    # Unlike `time.monotonic`, `now` keeps running if a test has frozen the time.
     deadline = now() + WAIT_SECONDS_MAX
     # Ctrl-C ends the wait. The program has already ended, so there is no caller to raise it in.
     with suppress(KeyboardInterrupt):
@@ -76,8 +76,8 @@ class _AfterExitHooks:
         """Do nothing, because other hooks may follow."""
 
     def __del__(self) -> None:
-        # Python code can also run or drop the hooks, as a child of multiprocessing does. No finalization follows then.
-        # The interpreter does so only after it has marked the main thread as ended.
+        # Python code can also run or drop the atexit hooks, as a child of multiprocessing does. No finalization follows
+        # then, so there is no need to wait. The interpreter itself drops them only after the main thread has ended.
         if not threading.main_thread().is_alive() and not is_fork_unnoticed():
             _wait_for_calls()
 

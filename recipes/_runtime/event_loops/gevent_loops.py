@@ -44,7 +44,8 @@ def _note_hub(hub: Hub) -> None:
     """Remember the main thread's hub, which gevent reveals only on that thread."""
     global _main_hub
     if _main_hub is None and hub.main_hub:
-        # With no active watcher, gevent raises LoopExit in a program that only waits for a handler or listener.
+        # Start a watcher that does nothing. Without an active watcher, gevent raises LoopExit in a program that only
+        # waits for a handler or listener.
         hub.loop.async_().start(int)
         _main_hub = hub
 
@@ -87,7 +88,8 @@ def spawn_resumable(target: Callable[[], object], name: str) -> None:
             else:
                 return
 
-    # A pending signal is handled at a greenlet's first instruction. A generator is inside its try block by then.
+    # A pending signal is handled at a new greenlet's first instruction, before any `try`. So the generator is advanced
+    # into its `try` block here, and the greenlet only resumes it.
     supervisor = supervise()
     next(supervisor)
     spawn(next, supervisor, None)
@@ -109,7 +111,8 @@ class GreenletLatch:
     """
 
     def __init__(self) -> None:
-        # Before a loop gets work that needs a hub too: two threads can deadlock in the imports of the first hub.
+        # Create this thread's hub before a loop's thread gets work that needs a hub too. Two threads that create their
+        # first hubs concurrently can deadlock in gevent's imports.
         gevent.get_hub()
         self._signals: SimpleQueue[None] = _NativeQueue()
         self._waiting: tuple[Hub, Waiter] | None = None
@@ -136,7 +139,8 @@ class GreenletLatch:
                 if self._signals.empty():
                     waiter.get()
             except BaseException:
-                # The hub threw this from its error handler. Let it leave there, or it may discard the next interrupt.
+                # The hub threw this exception from its error handler. Yield so that the hub can leave that handler, or
+                # it may discard the next interrupt.
                 gevent.sleep(0)
                 raise
             finally:
@@ -207,7 +211,8 @@ class _GeventLoop(Resilient, asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__(GeventSelector())
-        # Callers write to this socket. gevent's send() would turn an interrupt's bare TimeoutError into an IndexError.
+        # Other threads wake the loop through this socket. It is replaced with a native one, because gevent's send()
+        # would turn a TimeoutError from a signal handler into an IndexError.
         assert self._csock is not None
         self._csock = _socket.socket(fileno=self._csock.detach())
         self._csock.setblocking(False)
@@ -218,7 +223,7 @@ class _GeventLoop(Resilient, asyncio.SelectorEventLoop):
         gevent notifies them in this thread's hub, which cannot switch to them. They would wait until the next release.
         """
         lock.release()
-        # The hub runs its callbacks in order, so this one follows that notification.
+        # The hub runs its callbacks in order, so this one runs after gevent's own attempt to notify the waiters.
         gevent.get_hub().loop.run_callback(_wake_waiters, lock)
 
 
@@ -242,7 +247,8 @@ def start_on_os_thread(
 
     def create_and_serve() -> None:
         try:
-            loop = _GeventLoop()  # gevent's objects belong to the creating thread
+            # The loop is created on its own thread, because gevent's objects belong to the thread that creates them.
+            loop = _GeventLoop()
         except Exception as error:
             created.put(error)
         else:

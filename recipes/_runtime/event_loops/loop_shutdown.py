@@ -38,7 +38,8 @@ class LoopBound(Protocol):
     async def close(self) -> None: ...
 
 
-_closed_with_loop: set[ref[LoopBound]] = set()  # not a WeakSet, which other threads must not change during iteration
+# This is a plain set of weak references, because a WeakSet must not be changed by other threads during iteration.
+_closed_with_loop: set[ref[LoopBound]] = set()
 
 
 def close_with_loop(thing: LoopBound) -> None:
@@ -74,7 +75,9 @@ def sweep_at_end(loop: asyncio.AbstractEventLoop) -> object:
         sweeper = _sweeper()
         _sweepers[loop] = sweeper
         hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(finalizer=lambda _: None)  # garbage collection is not a loop shutdown
+        # Give the generator a finalizer that does nothing, so that its garbage collection is not taken for a loop
+        # shutdown.
+        sys.set_asyncgen_hooks(finalizer=lambda _: None)
         try:
             with suppress(StopIteration):
                 sweeper.asend(None).send(None)

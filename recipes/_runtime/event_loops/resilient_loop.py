@@ -30,7 +30,7 @@ class Resilient(asyncio.BaseEventLoop):
     _csock: socket.SocketType | None
     _ssock: socket.socket | None
 
-    # Bound at import, because a test may mock it for its own code.
+    # `time.sleep` is bound at import, because an application's test may mock it later.
     _sleep = staticmethod(time.sleep)
 
     @cached_property
@@ -64,7 +64,8 @@ class Resilient(asyncio.BaseEventLoop):
         try:
             wakeup.send(b"\0")
         except BlockingIOError:
-            return  # the buffer is full of earlier wakeups
+            # The socket's buffer is full of earlier wakeups, so the loop wakes anyway.
+            return
         except OSError:
             is_closing = self._ssock is None or self._ssock.fileno() < 0
             if not is_closing:

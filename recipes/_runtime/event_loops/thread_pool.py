@@ -41,9 +41,11 @@ class ThreadPool:
     def __init__(self, name: str, *, spare_threads: int) -> None:
         self._name = name
         self._spare_threads = spare_threads
-        self._idle: dict[_Worker, bool] = {}  # oldest first; removing one is atomic, and gives control of it
+        # These are the idle workers, oldest first. Removal is atomic, and the thread that removes a worker may use it.
+        self._idle: dict[_Worker, bool] = {}
         after_fork_in_child(self._idle.clear)
-        atexit.register(self._end_threads_in_hubs)  # Hooks run in reverse, so this follows those registered later.
+        # Exit hooks run in reverse order, so this one runs after those that are registered later.
+        atexit.register(self._end_threads_in_hubs)
 
     def run(self, function: Callable[[], bool], ended: Callable[[], None] = lambda: None) -> None:
         """Call a function on a dedicated thread, in an empty context.
@@ -115,7 +117,8 @@ class _Worker:
 
     def serve(self) -> None:
         self.waits_in_secondary_hub = has_secondary_hub()
-        self._wakeups.put(None)  # an interrupt may have cost one
+        # Add a wakeup, because this method restarts after an interrupt, which may have consumed one.
+        self._wakeups.put(None)
         while self._wait():
             if self._jobs and not self._run_next():
                 break
@@ -126,11 +129,13 @@ class _Worker:
         try:
             self._wakeups.get(timeout=IDLE_SECONDS)
         except queue.Empty:
-            if not self._idle.pop(self, False):  # a job is about to arrive
+            # Another thread has just taken this worker from the idle ones, so a job is about to arrive.
+            if not self._idle.pop(self, False):
                 return True
             if len(self._idle) >= self._spare_threads:
                 return False
-            close_connections()  # while no job can arrive, because this may block or fail
+            # Closing may block or fail, so it is done while this worker is not listed as idle and can get no job.
+            close_connections()
             self._idle[self] = True
             self._wakeups.get()
         return True

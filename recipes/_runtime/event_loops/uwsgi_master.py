@@ -61,6 +61,7 @@ def park_during_forks(loop: asyncio.AbstractEventLoop) -> None:
     def forget() -> None:
         take_back(handlers[0])
 
-    register(*handlers, None, handlers[0])  # the last argument is the handle for unregistering
+    # The last argument is the handle with which `forget` unregisters the fork handlers.
+    register(*handlers, None, handlers[0])
     atexit.register(forget)
     after_fork_in_child(forget)

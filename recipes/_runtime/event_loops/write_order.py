@@ -23,7 +23,8 @@ from recipes._runtime.error_classification import is_definite_failure
 from recipes._runtime.event_loops.forking import after_fork_in_child
 from recipes.errors import DeadlineExceededError
 
-if TYPE_CHECKING:  # importing a recipe must not load HTTP/2
+# This is imported only for type checking, because importing a recipe must not load the HTTP/2 stack.
+if TYPE_CHECKING:
     from kvserver.wire.client import UnaryFuture
 
 _KEY_VALUE_SERVICE = b"/etcdserverpb.KV/"
@@ -89,7 +90,8 @@ class WriteOrder:
     def _ended(self, write: asyncio.Future[Any]) -> None:
         if (successor := _outcome_of(write)) is not write:
             self._track(successor, self._in_flight[write])
-        elif not write.cancelled() and _is_unanswered(write.exception()):  # an interrupted caller never retrieves it
+        elif not write.cancelled() and _is_unanswered(write.exception()):
+            # Reading the exception also marks it as retrieved, which an interrupted caller never does.
             self._track(_deadline_of(cast("UnaryFuture", write)), self._in_flight[write])
         del self._in_flight[write]
         if not self._in_flight:
@@ -124,7 +126,9 @@ class WriteOrder:
         """Wait until each interrupted write of the current task's thread has had its response or its deadline."""
         call = blocking_call.get()
         while call is not None and (earlier := self._interrupted(call.thread, call)):
-            await asyncio.wait(earlier)  # One that ends without a response is replaced by its deadline.
+            # Check again afterwards, because a write that ends without a response is replaced by a wait for its
+            # deadline.
+            await asyncio.wait(earlier)
 
     def _interrupted(self, thread: int, besides: BlockingCall | None) -> list[asyncio.Future[Any]]:
         return [
