@@ -104,9 +104,11 @@ async def closing(client: Client, work: Coroutine[Any, Any, T], *, seconds: floa
     caller = asyncio.current_task()
     is_cancelled = caller is not None and caller.cancelling() > 0
     if is_cancelled and caller in client._core.unfinished:
-        work.close()  # the client or the loop is shutting down: start nothing new
+        # The client or the loop is shutting down, so no new work is started.
+        work.close()
         return None
-    del caller  # a cancelled task keeps this frame, and the cycle would keep its callers' frames
+    # Break a reference cycle. A cancelled task refers to this frame, and would keep the callers' frames alive too.
+    del caller
     task = _start(work, "recipes-closing")
     if seconds is None:
         seconds = client._core.config.timeout_seconds
@@ -136,7 +138,8 @@ async def _leave(client: Client, task: asyncio.Task[Any]) -> None:
     try:
         await asyncio.wait({task}, timeout=CLEANUP_SECONDS)
     finally:
-        client._core.unfinished.adopt(task)  # reports a failure too
+        # The client also logs the task's failure, if it has one.
+        client._core.unfinished.adopt(task)
 
 
 def _start(work: Coroutine[Any, Any, T], kind: str) -> asyncio.Task[T]:

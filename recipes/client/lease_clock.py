@@ -48,7 +48,8 @@ class LeaseClock:
         self.acknowledged_at = sent_at
         self.grace = 0.0
         self._reason: str | None = None
-        # Reentrant: a signal handler may interrupt a reader. Native: an interrupt can leave gevent's held.
+        # The lock is reentrant, because a signal handler may interrupt a reader. It is a native lock, because an
+        # interrupt could leave gevent's lock held.
         self._lock = _thread.RLock()
 
     @property
@@ -89,7 +90,8 @@ class LeaseClock:
 
     def state(self, now: float) -> SessionState:
         """Return the state at ``now``, which must be monotonic. LOST is final."""
-        if now < self.acknowledged_at + self.ttl / 2 and self._reason is None:  # hot, and changes nothing
+        # This common case is a hot path. It changes no state, so it needs no lock.
+        if now < self.acknowledged_at + self.ttl / 2 and self._reason is None:
             return SessionState.CONNECTED
         with self._lock:
             return self._state(now)

@@ -40,7 +40,8 @@ class SpareLeases:
 
     def __init__(self, hub: KeepaliveHub) -> None:
         self._hub = hub
-        self._lock = _thread.RLock()  # native: gevent's may not wake a waiter on another OS thread
+        # This is a native lock, because gevent's lock may not wake a waiter on another OS thread.
+        self._lock = _thread.RLock()
         self._by_ttl: defaultdict[int, deque[Spare]] = defaultdict(deque)
         self._sweeping = False
         self._closed = False
@@ -57,9 +58,11 @@ class SpareLeases:
         with self._lock:
             if self._closed or present - granted_at > AGE_SECONDS_MAX:
                 return False
-            if not self._sweeping and is_process_exiting():  # The exit stops the loop that would sweep.
+            # At process exit the lease loop stops, so a new sweep would never revoke this lease.
+            if not self._sweeping and is_process_exiting():
                 return False
-            keeper.notify = lambda _: None  # the next holder checks its clock
+            # A spare lease has no session to notify. Its next holder checks the lease's clock instead.
+            keeper.notify = lambda _: None
             self._by_ttl[ttl].append(Spare(keeper, granted_at, present))
             if not self._sweeping:
                 self._sweeping = True
@@ -72,7 +75,8 @@ class SpareLeases:
             self._revoke_idle_since(now() - idle_seconds)
 
     def _revoke_idle_since(self, limit: float) -> None:
-        # In its own frame: on Python 3.13, an interrupt at a loop's backward jump bypasses an enclosing with block.
+        # This loop has a function of its own, because on Python 3.13 an interrupt at a loop's backward jump bypasses a
+        # `with` block in the same function.
         for ttl, spares in list(self._by_ttl.items()):
             while spares and spares[0].idle_since <= limit:
                 keeper = spares.popleft().keeper
@@ -87,7 +91,8 @@ class SpareLeases:
         self.revoke()
 
     def _sweep_later(self) -> None:
-        # Delayed: a busy client reuses the lease immediately, and each release would then wake this loop again.
+        # The sweep is delayed, because a busy client reuses the lease immediately. An immediate sweep would find
+        # nothing, and each release would wake this loop again.
         lease_loop().call_later(IDLE_SECONDS / 4, self._sweep)
 
     def _sweep(self) -> None:

@@ -94,7 +94,9 @@ class Pacer:
             self._response_seconds = 0.0
         try:
             seconds = await _time_response(self._probe)
-        except ClientError:  # Only the last response tells an overload from an outage, which needs no delay.
+        except ClientError:
+            # A failed probe may mean an overload, or an outage, which needs no delay. Only the time of the last
+            # response tells them apart.
             self._next_probe_at = loop.time() + self._delay_after(self._response_seconds)
             raise
         # A single slow response, as at the end of an outage or an election, causes no delay.
@@ -128,7 +130,8 @@ async def _time_response(probe: Callable[[], Awaitable[object]]) -> float:
     try:
         await probe()
     except ClientError as error:
-        if is_outage(error):  # A rejection is a response too.
+        # A rejection still shows how fast the server responds, so only an outage is an error here.
+        if is_outage(error):
             raise
     finally:
         timer.cancel()

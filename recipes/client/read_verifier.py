@@ -84,7 +84,8 @@ class ReadVerifier:
             ClientError: The txn failed, possibly because of another caller's read.
         """
         if not self._checks:
-            self._turn = asyncio.Lock()  # An idle client may have moved to another event loop.
+            # Create a new lock, because an idle client may have moved to another event loop.
+            self._turn = asyncio.Lock()
         check = _Check(plan)
         self._checks.append(check)
         try:

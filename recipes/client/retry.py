@@ -67,9 +67,11 @@ BACKOFF_SECONDS_MAX = 2.0
 clients from waiting long for a server that has recovered.
 """
 
-_DOUBLINGS_MAX = 16  # exceeds every cap, and keeps the product within the range of a float
+# This many doublings exceed every maximum backoff. The limit keeps the delay from overflowing a float.
+_DOUBLINGS_MAX = 16
 
-_JITTER = random.SystemRandom()  # forked workers and programs that seed `random` must not retry in step
+# SystemRandom has no seed, so forked workers and programs that seed `random` do not retry in lockstep.
+_JITTER = random.SystemRandom()
 
 
 def backoff_seconds(failures: int, rng: random.Random = _JITTER, most: float = BACKOFF_SECONDS_MAX) -> float:
@@ -218,7 +220,8 @@ class Retry:
         self._failures += 1
         await self._sleep(max(0.0, min(backoff_seconds(self._failures, most=self._max_backoff), self.remaining)))
         if self._deadline == math.inf and (pacer := pacer_of(error)) is not None:
-            with suppress(ClientError, RuntimeError):  # The next attempt reports an outage or a closed client.
+            # An outage or a closed client is ignored here, because the next attempt reports it.
+            with suppress(ClientError, RuntimeError):
                 await first_of(pacer.admit(1), self._wait_for_end())
 
     async def _wait_for_end(self) -> None:

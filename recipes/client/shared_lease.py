@@ -90,7 +90,8 @@ class SharedLease:
     def _cached(self) -> _CachedLease:
         cache = _caches.setdefault(self._client._core, {})
         cached = cache.get(self._scope)
-        if cached is None or cached.loop is not asyncio.get_running_loop():  # a forked child has another loop
+        # The cached entry belongs to one event loop, so a forked child, which has another loop, needs a new one.
+        if cached is None or cached.loop is not asyncio.get_running_loop():
             if len(cache) >= CACHED_LEASES:
                 del cache[next(iter(cache))]
             cached = _CachedLease()
@@ -165,17 +166,20 @@ class SharedLease:
             try:
                 ttl = await self._client.lease_ttl(lease_id, timeout=timeout)
             except LeaseNotFoundError:
-                ttl = self._seconds + self._slot_seconds + 1  # servers round the remaining TTL down
+                # Add one second, because servers round the remaining TTL down.
+                ttl = self._seconds + self._slot_seconds + 1
                 try:
                     await self._client.grant_lease(ttl, lease_id=lease_id, timeout=AttemptTimeout(seconds))
                 except OutcomeUnknownError:
                     if now() - began >= seconds:
                         raise
-                    continue  # the lookup tells whether it was granted
+                    # The next lookup shows whether the lease was granted.
+                    continue
                 except ClientError as error:
                     if error.message != LeaseExistsError.message:
                         raise
-                    continue  # another process was faster
+                    # Another process has granted this lease first, so look it up again.
+                    continue
             if ttl > self._seconds:
                 return lease_id, asked_at + min(ttl - self._seconds, self._slot_seconds)
             slot += 1
@@ -187,7 +191,8 @@ class SharedLease:
 
     async def replace(self, lease: LeaseLike, error: ClientError) -> bool:
         """Return whether a lease may have caused a write's error, and switch to another lease if so."""
-        if error.code == Code.PERMISSION_DENIED:  # using a lease takes write access to all its keys
+        # The denial may be due to another client's key, because using a lease needs write access to all of its keys.
+        if error.code == Code.PERMISSION_DENIED:
             return self._unshare(lease)
         if isinstance(error, LeaseNotFoundError):
             try:
@@ -202,6 +207,7 @@ class SharedLease:
         cached = self._cached()
         if not cached.salt:
             cached.salt = secrets.token_hex(8)
-            cached.id = 0  # the next get() grants a lease with the new salt
+            # Forget the lease, so that the next `get` grants one whose ID derives from the new salt.
+            cached.id = 0
             cached.until = 0.0
         return cached.id != lease

@@ -43,12 +43,14 @@ class TrackedRequest:
         otherwise = self._add_branch(txn.otherwise, namespace)
         if then is txn.then and otherwise is txn.otherwise:
             return txn
-        changed = copy(txn)  # a subclass may have more state, and another constructor
+        # Copy the txn instead of constructing one, because a subclass may have more state and another constructor.
+        changed = copy(txn)
         Txn.__init__(changed, txn.when, then, otherwise)
         return changed
 
     def _add_branch(self, branch: Sequence[Operation], namespace: bytes) -> Sequence[Operation]:
-        if not isinstance(branch, (list, tuple)):  # encoding reports a wrong type
+        # A branch of the wrong type is left alone. The error is raised when the txn is encoded.
+        if not isinstance(branch, (list, tuple)):
             return branch
         changed: dict[int, Operation] = {}
         for index, operation in enumerate(branch):

@@ -315,7 +315,8 @@ class Txn:
     otherwise: Sequence[Operation] = ()
 
     def __post_init__(self) -> None:
-        # A branch is read several times. An exhausted generator would make a txn look read-only, and safe to retry.
+        # Convert generators to tuples, because a branch is read several times. An exhausted generator would make a txn
+        # look read-only, and so safe to retry.
         if not isinstance(self.then, (list, tuple)):
             object.__setattr__(self, "then", _materialized(self.then))
         if not isinstance(self.otherwise, (list, tuple)):
@@ -380,7 +381,8 @@ def _materialized(branch: object) -> object:
 
 def _merged(branch: Sequence[Operation], operations: Sequence[Operation]) -> Sequence[Operation]:
     """Return the branch, or the replacement that one of the operations within it asks for."""
-    if isinstance(operations, (list, tuple)):  # encoding reports a wrong type
+    # A branch of the wrong type is left alone. The error is raised when the txn is encoded.
+    if isinstance(operations, (list, tuple)):
         for operation in operations:
             if isinstance(operation, Txn) and (merged := operation._merge(branch)) is not None:
                 return merged

@@ -53,7 +53,9 @@ class Payload:
 
     __slots__ = ()
 
-    if TYPE_CHECKING:  # at run time, a dataclass would take the property for its field's default
+    # The property exists only for type checkers. At run time, a dataclass that inherits it would take it for the
+    # default of its field `value`.
+    if TYPE_CHECKING:
 
         @property
         def value(self) -> bytes:

@@ -215,16 +215,19 @@ class Watcher(Reader):
     async def __aenter__(self) -> Self:
         try:
             await self.started()
-        except BaseException:  # no __aexit__ follows, and the traceback keeps the watcher from being collected
+        except BaseException:
+            # Stop the watch here, because `__aexit__` is not called, and the traceback keeps the watcher from being
+            # garbage-collected.
             self._queue.stop()
             raise
         return self
 
     def __del__(self) -> None:
-        # The collector may run on any thread; the hub belongs to its loop.
+        # The garbage collector may call this on any thread, but the watch may be stopped only on its own event loop.
         queue = getattr(self, "_queue", None)
         if queue is not None and not queue.stopped and queue.loop is not None:
             try:
                 queue.loop.call_soon_threadsafe(queue.stop)
             except RuntimeError:
-                pass  # the loop is closed, and the watch with it
+                # The loop is closed, so the watch has already ended.
+                pass

@@ -21,10 +21,12 @@ def prepare_directory(files: EmbeddedFiles) -> None:
     """
     _check_links(files.data_dir)
     if sys.platform != "win32" and os.geteuid() == 0 and os.path.exists(files.server_lock):
-        return  # nothing has to be created, so the owner is checked only if a server must be started
+        # Nothing has to be created. For root, the owner is checked only later, if a server must be started.
+        return
     check_owner(files)
     _create_private(files.folder)
-    check_owner(files)  # another user may have been faster
+    # Check again, because another user may have created the directory first.
+    check_owner(files)
 
 
 def has_store(files: EmbeddedFiles) -> bool:
@@ -50,7 +52,8 @@ def check_not_moved(files: EmbeddedFiles) -> None:
     if not os.path.exists(files.moved):
         return
     place = ""
-    with suppress(PermissionError), open(files.moved, "rb") as marker:  # root may have written it
+    # The marker may be unreadable if root has written it. The error then names no destination.
+    with suppress(PermissionError), open(files.moved, "rb") as marker:
         place = marker.read(MARKER_BYTES_MAX).decode(errors="replace").strip()
     raise OSError(
         f"this store has moved to {readable(place) or 'a cluster'}, according to {files.moved}: change the endpoints"
@@ -79,7 +82,8 @@ def check_owner(files: EmbeddedFiles) -> None:
         return
     user = os.geteuid()
     allowed = {
-        files.data_dir: (user, 0),  # a mounted volume often belongs to root
+        # The data directory may also belong to root, as a mounted volume often does.
+        files.data_dir: (user, 0),
         files.folder: (user,),
         files.member: (user,),
     }
@@ -101,14 +105,16 @@ def _create_private(path: str) -> None:
     if os.path.isdir(path) or parent == path:
         return
     _create_private(parent)
-    with suppress(FileExistsError):  # another client was faster; if it is a file, the next step reports that
+    # Another client may have created the directory first. If the path is a file, the next step reports that.
+    with suppress(FileExistsError):
         if sys.platform == "win32":
             from kvserver.system import windows
 
             windows.create_private_directory(path)
         else:
             os.mkdir(path, 0o700)
-            _sync_directory(parent)  # the server syncs only the directories that it creates itself
+            # Sync the parent here, because the server syncs only the directories that it creates itself.
+            _sync_directory(parent)
 
 
 def _sync_directory(path: str) -> None:

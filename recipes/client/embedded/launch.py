@@ -61,10 +61,13 @@ class Launch:
 
     def _follow(self, reading: int, reap: Callable[[], object]) -> None:
         with open(reading, "rb") as pipe:
-            report = pipe.read().rpartition(REPORT_MARK)[2]  # without a mark, all output: the program did not load
+            # If the server's program did not load, it wrote no mark, and all of its output is used.
+            report = pipe.read().rpartition(REPORT_MARK)[2]
         lines = report.decode(errors="replace").strip().splitlines()
-        self.report = lines[-1] if lines else ""  # of a traceback, the last line has the cause
-        with suppress(ChildProcessError):  # the application reaps all children, as gunicorn's master does
+        # Keep the last line, because in a traceback that line has the cause.
+        self.report = lines[-1] if lines else ""
+        # The application may reap all children itself, as gunicorn's master does.
+        with suppress(ChildProcessError):
             reap()
 
 
@@ -90,7 +93,8 @@ def _search_path() -> str:
     installation = os.path.dirname(os.path.dirname(kvserver.__file__))
     entries = []
     for entry in sys.path:
-        with suppress(FileNotFoundError):  # it is relative, and the working directory was deleted
+        # `abspath` fails if the entry is relative and the working directory was deleted.
+        with suppress(FileNotFoundError):
             entries.append(os.path.abspath(entry))
     # The standard library comes first, because with `pip install --target` the packages are beside the application.
     compiled = [entry for entry in entries if os.path.basename(entry) in ("lib-dynload", "DLLs")]
@@ -111,7 +115,8 @@ def _spawn(command: list[str], environment: dict[str, str], lock: int, output: i
     """Create the process, and return a function that blocks until it has exited."""
     if sys.platform == "win32":
         return _spawn_on_windows(command, environment, lock, output)
-    import posix  # gevent patches the same functions in os
+    # Use `posix` directly, because gevent patches the same functions in `os`.
+    import posix
 
     streams = [(os.POSIX_SPAWN_DUP2, lock, 0), (os.POSIX_SPAWN_DUP2, output, 1), (os.POSIX_SPAWN_DUP2, output, 2)]
     pid = posix.posix_spawn(
@@ -119,7 +124,8 @@ def _spawn(command: list[str], environment: dict[str, str], lock: int, output: i
         command,
         environment,
         file_actions=streams,
-        setsigmask=(signal.SIGINT,),  # until it has left the terminal's process group
+        # Block Ctrl-C in the server until it has left the terminal's process group.
+        setsigmask=(signal.SIGINT,),
         setsigdef=(signal.SIGTERM, signal.SIGINT),
     )
     return lambda: posix.waitpid(pid, 0)
@@ -140,7 +146,8 @@ if sys.platform == "win32":
 
         try:
             return start(subprocess.CREATE_BREAKAWAY_FROM_JOB).wait
-        except PermissionError:  # this process's job object lets no child leave it
+        except PermissionError:
+            # This process's Windows job object does not let a child break away, so the server starts inside the job.
             return start(0).wait
 
 
@@ -157,8 +164,9 @@ def _reap_inherited() -> None:
 
     sleep = _unpatched(time, "sleep")
     while True:
-        # Only peek, because the exit status of any other child belongs to the application.
-        with suppress(OSError):  # there is no child, or the application has just reaped it
+        # WNOWAIT only peeks at an exited child, because the exit status of any child but a server belongs to the
+        # application. OSError means that there is no child, or that the application has just reaped it.
+        with suppress(OSError):
             while True:
                 zombie = posix.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
                 if zombie is None:

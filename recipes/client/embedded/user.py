@@ -42,7 +42,8 @@ REPLACE_SECONDS = 1.0
 _launches: weakref.WeakValueDictionary[str, Launch] = weakref.WeakValueDictionary()
 """This process's latest start for each directory. One client has several users, and any of them may have made it."""
 
-# A fork must not copy the server's lock or the start's pipe: the child would keep both open after the server's death.
+# This lock blocks forks while a server is being started. A child would inherit the server's lock file and its report
+# pipe, and keep both open after the server's death.
 _no_fork = _thread.RLock()
 if hasattr(os, "register_at_fork"):
 
@@ -142,7 +143,8 @@ class EmbeddedUser:
         if self._unlock is not None:
             self._unlock.detach()
         if self._lock is not None:
-            self._lock.close()  # Calling the finalizer would do nothing in a late exit hook.
+            # Close the file directly, because calling a `weakref.finalize` object does nothing in a late exit hook.
+            self._lock.close()
         self._lock = None
 
     def _measure_own_start(self, began_at: float) -> None:
@@ -175,12 +177,14 @@ class EmbeddedUser:
             if probe is not None:
                 probe.close()
         self._is_alone = probe is not None and not self._has_connected
-        self._has_connected = False  # the directory may be another one now
+        # The directory may have been replaced, so an earlier connection no longer counts.
+        self._has_connected = False
         self._lock = try_lock(path, shared=True)
         if self._lock is None:
             return False
         self._unlock = weakref.finalize(self, self._lock.close)
-        self._unlock.atexit = False  # exit hooks still release locks and claims
+        # Keep the server alive during the exit, because exit hooks still need it to release locks and claims.
+        self._unlock.atexit = False
         os.utime(path)
         if os.getpid() == 1:
             reap_inherited_servers()
@@ -193,11 +197,14 @@ class EmbeddedUser:
             if lock is None:
                 self._is_waiting_for_other = self._launch is None
                 if self._launch is not None and self._launch.report:
-                    self._check_last_start()  # another client may already be trying again
+                    # This client's start has reported its outcome. The lock may belong to another client's later
+                    # attempt.
+                    self._check_last_start()
                 return True
             with lock:
                 if self._launch is not None and self._launch.report is None:
-                    return False  # the process has exited, and its report is about to arrive
+                    # The server's process has exited, and its report is about to arrive.
+                    return False
                 self._check_last_start()
                 is_new = not has_store(self._files)
                 if is_new:
@@ -206,7 +213,8 @@ class EmbeddedUser:
         if is_new and not self._has_announced_store:
             self._has_announced_store = True
             self._warn(f"creating a new, empty store in {self._files.data_dir}")
-        from recipes._runtime.loggers import get_logger  # late, because kvctl otherwise does without logging
+        # The import is local, because kvctl otherwise starts without loading `logging`.
+        from recipes._runtime.loggers import get_logger
 
         get_logger("recipes.client.embedded").info("starting the embedded server for %s", self._files.data_dir)
         return False

@@ -66,7 +66,8 @@ async def read_date(config: ChannelConfig, endpoint: Endpoint) -> DateReading:
         OSError: the server was unreachable or rejected the certificate.
         NoDateError: the port does not serve HTTP.
     """
-    if isinstance(endpoint, EmbeddedEndpoint):  # it has this machine's clock, and may not be running yet
+    # An embedded server has this machine's clock, and may not be running yet, so no request is sent.
+    if isinstance(endpoint, EmbeddedEndpoint):
         sent_at = now()
         return DateReading(int(time.time()), sent_at, now())
     addresses = [""] if isinstance(endpoint, SocketFile) else await resolve(endpoint.host, port=endpoint.port)
@@ -134,7 +135,8 @@ def _without_padding(payload: bytes, flags: int) -> bytes:
     end = len(payload)
     if flags & frames.PADDED:
         start = 1
-        end -= payload[0]  # the first byte is the length of the padding
+        # The first byte of a padded frame is the length of the padding.
+        end -= payload[0]
     if flags & frames.PRIORITY_FLAG:
         start += 5
     return payload[start:end]

@@ -54,7 +54,8 @@ class ResponseWait:
             self._loop.add_reader(sock, self._read)
         self._scan(b"".join(record.received))
         if record.received and len(record.received[-1]) == RECEIVE_BYTES:
-            self._unparsed = b""  # the end of the padding
+            # The last buffer was never cut to size, so the unparsed rest is only its zero padding.
+            self._unparsed = b""
 
     def _read(self) -> None:
         try:

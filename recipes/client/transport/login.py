@@ -65,7 +65,7 @@ class Login:
         try:
             await self._authenticate(connection)
         except GrpcError:
-            # Without a token, the next connection authenticates again.
+            # Clear the token, so that the next connection authenticates again.
             self.set_token(None)
             self._leave(connection, "could not renew the auth token")
         finally:

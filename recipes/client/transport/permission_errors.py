@@ -36,7 +36,8 @@ def missing_permission(
         needs = [need for need in needs if not is_granted(need, granted)]
     if not needs:
         return f"{who} may not do this: it requires the root role, or access to all keys of a lease"
-    needs.sort(key=lambda need: need.access != "write")  # whoever lacks anything most likely lacks these
+    # List the writes first, because they are the permissions that a user most likely lacks.
+    needs.sort(key=lambda need: need.access != "write")
     parts = ", ".join(f"{need.access} {_range(need.key, need.end)}" for need in needs[:PARTS_SHOWN_MAX])
     if len(needs) > PARTS_SHOWN_MAX:
         parts += f" and {len(needs) - PARTS_SHOWN_MAX} more"
@@ -67,7 +68,8 @@ def is_granted(need: Need, granted: Sequence[auth_pb2.Permission]) -> bool:
     useless = _WRITE if need.access == "read" else _READ
     end = need.end or need.key + b"\0"
     for first, last in allowed_ranges((one.key, one.range_end) for one in granted if one.permType != useless):
-        covers_end = last == EVERY_KEY or (end != EVERY_KEY and end <= last)  # EVERY_KEY sorts first, but is unbounded
+        # As a range's end, EVERY_KEY means "unbounded", but it sorts before all keys. So it needs its own comparisons.
+        covers_end = last == EVERY_KEY or (end != EVERY_KEY and end <= last)
         if first <= need.key and covers_end:
             return True
     return False

@@ -84,11 +84,12 @@ class Redial:
             if self.failures <= skipped:
                 return
         deadline = now() + YIELD_SECONDS_MAX
-        # Polled, because the renewals may run on another thread. The interval lets those of other clients go first too.
+        # Let the lease renewals reconnect first. They are polled, because they may run on another thread. The poll
+        # interval also gives the renewals of other clients a head start.
         while any(is_redialing() for is_redialing in self._yields_to) and now() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(self._rng.uniform(YIELD_POLL_SECONDS / 2, YIELD_POLL_SECONDS))
 
     def _remaining_backoff(self, failures: int) -> float:
         due = self.failed_at + backoff_seconds(failures, self._rng, self._seconds_max)
-        # A client that has been idle since the outage has already waited.
+        # The backoff counts from the last failure, so a client that has been idle since then need not wait again.
         return max(0.0, due - now())
