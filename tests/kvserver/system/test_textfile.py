@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.config import Config
 from kvserver.errors import ConfigError
-from kvserver.system.textfile import decode_text
+from kvserver.system.textfile import BOM, decode_text, encode_like
 
 TEXT = "name: Café Zürich ☂\nsize: 3\n"
 
@@ -44,6 +44,16 @@ def test_decode_text_keeps_line_endings() -> None:
 def test_decode_text_rejects_other_encodings_with_the_line_and_a_fix(data: bytes) -> None:
     with pytest.raises(ValueError, match=r"line 2 is not UTF-.*: save the text as UTF-8"):
         decode_text(data)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+def test_encode_like_keeps_the_byte_order_mark_and_its_encoding(encoding: str) -> None:
+    assert encode_like(TEXT, (BOM + "a: 1").encode(encoding)) == (BOM + TEXT).encode(encoding)
+
+
+@pytest.mark.parametrize("original", [b"", b"a: 1", "a: 1".encode("utf-16-le")])
+def test_encode_like_uses_utf_8_if_the_original_has_no_byte_order_mark(original: bytes) -> None:
+    assert encode_like(TEXT, original) == TEXT.encode()
 
 
 NODE = "name: first\nsnapshot-count: 5000\n"
