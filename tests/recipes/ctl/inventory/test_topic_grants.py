@@ -168,20 +168,20 @@ async def test_read_only_role_can_follow_its_topics_and_nothing_else(service_of,
 async def test_publisher_role_trims_a_topic_without_groups_and_is_refused_by_a_full_one(service_of, monkeypatch):
     shrink_topics(monkeypatch)
     svc, root = await service_of("shop")
-    svc.topic("orders")
+    svc.topic("purchases")
     svc.topic("views")
     async with root:
         await grant(root, svc)
-        await create_group(Topic(root, "orders"))
+        await create_group(Topic(root, "purchases"))
         async with svc:
             assert await store_quota(svc.client) == (await root.maintenance.status()).db_size_quota_bytes
             for number in range(2 * CAPACITY):
                 await svc.publish("views", payload(number))
             with pytest.raises(TopicFullError, match="group 'billing'"):
                 for number in range(2 * CAPACITY):
-                    await svc.publish("orders", payload(number))
+                    await svc.publish("purchases", payload(number))
         assert len(await Topic(root, "views").messages()) < CAPACITY
-        assert len(await Topic(root, "orders").messages()) == number
+        assert len(await Topic(root, "purchases").messages()) == number
 
 
 async def test_advised_grant_reopens_a_topic_whose_publisher_may_not_read_the_groups(cluster, service_of, monkeypatch):  # noqa: F811
