@@ -61,7 +61,9 @@ class RunClaim:
         self._source = source
         self._client = session.client
         self._fields = fields
-        self._value = f"{owner} {secrets.token_hex(4)}"  # the next attempt may have the same key and lease
+        # The random suffix distinguishes this claim from that of the next attempt, which may have the same key and
+        # lease.
+        self._value = f"{owner} {secrets.token_hex(4)}"
         self._may_exist = False
         self._in_flight: ClaimTxn | None = None
 
@@ -84,7 +86,9 @@ class RunClaim:
             except LeaseNotFoundError:
                 self.session.probe()
                 self.note_deleted()
-                await attempts.backoff()  # until the session has noticed, it would be used again
+                # Give the session time to notice that its lease is gone. Otherwise the caller would retry with the same
+                # session.
+                await attempts.backoff()
                 return 0
             except ClientError as error:
                 if await self._source.recover(error):
@@ -94,7 +98,8 @@ class RunClaim:
                 if is_rejected:
                     if not is_in_doubt:
                         self.note_deleted()
-                    raise  # on a full store, the caller may make room
+                    # If the store is full, the caller may free some space and try again.
+                    raise
                 is_in_doubt = True
                 await attempts.backoff(error)
                 if self.session.lost.is_set() or not is_wanted():
@@ -145,5 +150,7 @@ class RunClaim:
                 self.note_deleted()
             except ClientError as error:
                 if not is_transient(error):
-                    return  # closing the source deletes the key, or else replaces the lease
+                    # Give up after a permanent error. When the session source is closed, it deletes the key or replaces
+                    # the lease.
+                    return
                 await attempts.backoff(error)

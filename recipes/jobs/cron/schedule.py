@@ -194,10 +194,11 @@ class CronExpression:
                     last = (words.index(last_text) if last_text in words else int(last_text)) if dash else first
                     if slash and not dash:
                         last = most
-                    elif name == "weekday" and last == 0 < first:  # sat-sun
+                    elif name == "weekday" and last == 0 < first:
+                        # Sunday is both 0 and 7. At the end of a range such as "sat-sun", it has to be 7.
                         last = 7
             except ValueError:
-                # Rejected below.
+                # These values are out of range, so the check below rejects the field.
                 first = -1
                 last = -1
                 step = -1
@@ -222,7 +223,8 @@ class CronExpression:
 
     def next(self, after: datetime) -> datetime:
         """Return the first time after ``after``."""
-        day = after.astimezone(self._zone).date() - timedelta(days=1)  # zones may shift a time over midnight
+        # Start one day early, because a change of the zone's UTC offset can move a scheduled time past midnight.
+        day = after.astimezone(self._zone).date() - timedelta(days=1)
         for _ in range(DAYS_AHEAD_MAX):
             if self._has(day):
                 times = self._times(day)

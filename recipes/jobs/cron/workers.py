@@ -188,7 +188,8 @@ class HandlerWorker(Worker):
         try:
             await asyncio.wait({claiming})
         except asyncio.CancelledError:
-            # No other process runs a time once it is claimed, so a claim that is in flight still gets its run.
+            # No other process runs a scheduled time once it is claimed. So let the claim in flight finish, and start
+            # its run despite the cancellation.
             self.leave()
             await _finish_or_cancel(claiming)
             if not claiming.cancelled() and claiming.exception() is None:

@@ -57,7 +57,8 @@ async def cancel_job(store: QueueStore, job_id: str | int | UUID, *, created: in
     has_failed = False
     while True:
         job = await find_job(store, job_id)
-        # After a lost response, an earlier txn may arrive late and succeed after all: a claim can come and go.
+        # An earlier txn whose response was lost may have arrived late and cancelled the job after all, so look for its
+        # receipt. Its conditions can become true again when a claim is created and then deleted.
         if has_failed and (stored := await store.client.get(receipt)) is not None:
             return CancelResult(stored.text)
         if job is None or created not in (None, job.item.create_revision):

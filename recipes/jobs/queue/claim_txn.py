@@ -103,18 +103,22 @@ class ClaimTxn:
                 link = _if_free(branch.add().request_txn, key, claim, place.create_revision)
                 link.success.add().request_range.key = key
                 link.success.add(request_put={"key": claim, "value": self.name, "lease": self.lease})
-                # A value comparison is false for a missing key, so only a missing or blank record is overwritten. A
-                # missing one must be created here: a full store admits a new permanent key only beside a leased one.
+                # The nested txn writes the attempt record only if it is missing or blank: a value comparison is false
+                # for a missing key. A missing record must be created in this txn, because a full store accepts a new
+                # permanent key only together with a leased one, such as the claim.
                 count = link.success.add().request_txn
                 count.compare.add(key=tries, target=Compare.VALUE, result=Compare.NOT_EQUAL, value=_BLANK_RECORD)
                 count.success.add().request_range.key = tries
-                if record is _PREFETCHED_RECORD:  # the mark for a record with headers, which a new value would lose
+                # Mark the item as prefetched by rewriting its existing record unchanged. A new value would lose the
+                # headers in that record.
+                if record is _PREFETCHED_RECORD:
                     count.success.add(request_put={"key": tries, "ignore_value": True})
                 count.failure.add(request_put={"key": tries, "value": record, "prev_kv": True})
                 branch = link.failure
 
     def _batches(self) -> Iterator[Sequence[ItemPosition]]:
-        return zip(*self.chains, strict=False)  # an incomplete batch is not tried
+        # `zip` stops at the shortest chain, so an incomplete batch is not tried.
+        return zip(*self.chains, strict=False)
 
     def _compose_batch(self, txn: TxnRequest, places: Sequence[ItemPosition]) -> None:
         when, then = txn.compare.add, txn.success.add

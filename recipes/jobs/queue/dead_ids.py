@@ -53,13 +53,15 @@ async def free_ids(store: QueueStore, values: Mapping[str, bytes], timeout: floa
     for letter, tries in zip(filter(None, letters), taken.values(), strict=True):
         await _set_aside(store, letter, tries, timeout)
         retried += delete_copy(store, letter.key, values[id_in(letter.key)])
-    # The limit on operations applies to each nested txn separately.
+    # Wrap the deletions in a nested txn, because the server's limit on operations applies to each nested txn
+    # separately.
     return [Txn(then=retried)]
 
 
 def delete_copy(store: QueueStore, dead_key: str, value: bytes) -> list[Operation]:
     """Return the operations that delete the letter with this payload that was renamed from a key, if there is one."""
-    if origin_of(id_in(dead_key)) is not None:  # No other job can take a generated id.
+    # A dead letter with a generated id is never renamed, because no other job can take that id.
+    if origin_of(id_in(dead_key)) is not None:
         return []
     copy = _key_aside(dead_key, value)
     return [Txn([CreateRevision(copy) > 0], [Delete(copy), Delete(store.tries_key(id_in(copy)))])]

@@ -30,7 +30,8 @@ SCAN_INTERVAL_MS = 100
 LATE_MS = 10_000
 """How long after its due time a delayed item may be written and still be noticed. The time is chosen before the txn."""
 
-_EMPTY = 1000  # less urgent than any item
+# This is the priority of a segment without items. It is less urgent than any real priority.
+_EMPTY = 1000
 
 
 @dataclass(slots=True)
@@ -49,7 +50,8 @@ class DelayedItemIndex:
     def __init__(self, store: QueueStore) -> None:
         self._store = store
         self._segments: list[_Segment] = []
-        self._time_ms = self._revision = 0  # of the last scan
+        # These are the time and the store revision of the last scan.
+        self._time_ms = self._revision = 0
 
     async def most_urgent(
         self,
@@ -81,7 +83,8 @@ class DelayedItemIndex:
             end = segment.end
             found = await self._store.client.range(segment.start, range_end=end, keys_only=True, timeout=timeout)
             places = self._places(found)
-            if segment.end == end:  # otherwise another task's scan has extended it
+            # Update the priority only if no other task has extended the segment during the read.
+            if segment.end == end:
                 segment.priority = min((place.priority for place in places), default=_EMPTY)
             due = [place for place in places if place.key > last and place.position <= time_ms]
             free = sorted({*free, *(place for place in due if place.id not in claimed)})

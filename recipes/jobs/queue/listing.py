@@ -94,13 +94,16 @@ async def read_page(store: QueueStore, *, state: str = "", after: str = "", limi
         start = store.base + span.start
         end = store.base + span.end
         while start < end:
-            wanted = min(BATCH_JOBS, limit - len(jobs) + 1)  # one more job shows that there is a next page
+            # Read one job more than the page holds, to find out whether there is a next page.
+            wanted = min(BATCH_JOBS, limit - len(jobs) + 1)
             try:
                 if span.has_claims:
                     batch, start, revision = await _claimed_jobs(store, start, end, wanted, claims, span.state)
                 else:
                     batch, start, revision = await _unclaimed_jobs(store, start, end, wanted, claimed)
-            except CompactedError:  # between the reads of a batch, as on a nearly full store
+            except CompactedError:
+                # The history was compacted between the reads of this batch, as happens on a nearly full store. Read the
+                # batch again.
                 continue
             for key, stored in batch.items():
                 if len(jobs) == limit:

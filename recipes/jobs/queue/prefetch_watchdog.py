@@ -45,7 +45,8 @@ class PrefetchWatchdog:
         self._on_withdrawn = on_withdrawn
         self._loop = asyncio.get_running_loop()
         self._loop_ran_at = 0.0
-        self._timer: asyncio.TimerHandle | None = None  # belongs to the lease loop
+        # This timer runs on the thread that keeps leases alive, and not on the worker's event loop.
+        self._timer: asyncio.TimerHandle | None = None
 
     def expect(self, claim: ClaimTxn) -> None:
         """Watch a claim in flight, and then its items. While the loop runs, only the response is late."""
@@ -59,8 +60,11 @@ class PrefetchWatchdog:
     def _check(self, hub: KeepaliveHub, last_head: object, moved_at: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = None  # before the check: from here on, a new claim starts the checks again
-        is_claiming = self._lane.claim is not None  # before the items, to which its result moves
+        # Clear the timer before reading the lane, so that a claim that begins from now on schedules a new check.
+        self._timer = None
+        # Read the claim before the prefetched items. Another thread moves the claim's result there, so the opposite
+        # order could miss both.
+        is_claiming = self._lane.claim is not None
         head = next(iter(self._lane.prefetched.copy()), None)
         if head is None and not is_claiming:
             return

@@ -33,7 +33,9 @@ class ReadyOrder:
         """Record a scan, with the time on the monotonic clock."""
         if len(self._scans) >= SCANS_MAX:
             del self._scans[1::2]
-        del self._scans[bisect_left(self._scans, (revision + 1,)) :]  # scans overlap, and a store may be restored
+        # Drop the scans with a higher revision, to keep the list sorted. Concurrent scans can finish out of order, and
+        # a restore can lower the revision.
+        del self._scans[bisect_left(self._scans, (revision + 1,)) :]
         self._scans.append((revision, at))
 
     def merge(self, ready: list[ItemPosition], due: list[ItemPosition], time_ms: int, at: float) -> list[ItemPosition]:
@@ -44,7 +46,8 @@ class ReadyOrder:
             seen_at = self._scans[first_scan][1] if first_scan < len(self._scans) else at
             ready_ms = min(time_ms - (at - seen_at) * 1000, _enqueued_ms(place))
             if timed and timed[-1][0] == place.priority:
-                ready_ms = min(ready_ms, timed[-1][1])  # no later than the items behind it
+                # An item cannot have become ready later than the items behind it that have the same priority.
+                ready_ms = min(ready_ms, timed[-1][1])
             timed.append((place.priority, ready_ms, place))
         delayed = [(place.priority, place.position, place) for place in sorted(due)]
         return [place for _, _, place in heapq.merge(delayed, reversed(timed))]

@@ -132,7 +132,8 @@ class QueueScanner:
             self._bookmark = _advanced(bookmark, list(keys), claims)
             self._claims_listed = len(claimed)
             self._horizon = self._reach(ready) if horizon or ready.count > LONG_BACKLOG else ""
-            # Delayed items count only if all that were listed are due.
+            # Estimate the size of the backlog. Delayed items are included only if all those that the scan listed are
+            # due.
             items = ready.count + (delayed.count if due_seconds is None else 0) + (LONG_BACKLOG if horizon else 0)
             unlisted = max(0, items - len(claimed) - len(free)) if more else 0
             return QueueScan(free, more, due_seconds, result.revision, now(), unlisted, max(claims.values(), default=0))
@@ -178,7 +179,8 @@ class QueueScanner:
         first, last = (self._store.place(found[end].key, 0) if found else None for end in (len(found) // 2, -1))
         if first is None or last is None or first.priority != last.priority:
             return ""
-        revisions = 2 * (last.position - first.position + 1)  # use the later half: an old item may linger at the head
+        # Estimate the spacing of the items from the later half of the page, because an old item may linger at the head.
+        revisions = 2 * (last.position - first.position + 1)
         return self._store.ready_key(last.priority, last.position + REACH * revisions, "")
 
 

@@ -35,7 +35,8 @@ class QueueWatcher(WatchSink):
         self._client = store.client
         self._base = store.client.namespace + to_bytes(store.base)
         self._subscription: Subscription | None = None
-        self._changed = asyncio.Event()  # an item may be free
+        # This event is set when an item may have become free.
+        self._changed = asyncio.Event()
         self._error: ClientError | None = None
         self._is_paused = False
 
@@ -46,7 +47,9 @@ class QueueWatcher(WatchSink):
             while True:
                 session.check()
                 self._changed.clear()
-                self._is_paused = False  # an item may arrive just after a scan that finds the queue resumed
+                # Clear the flag before the scan. If the scan finds the queue resumed, an item that arrives just after
+                # it must not be ignored.
+                self._is_paused = False
                 scan = await read()
                 self._is_paused = scan.is_paused
                 if scan.free:
@@ -55,7 +58,8 @@ class QueueWatcher(WatchSink):
                 seconds = IDLE_RESCAN_SECONDS
                 if scan.due_seconds is not None:
                     seconds = min(RESCAN_SECONDS_MAX, scan.due_seconds + 0.001)
-                with suppress(TimeoutError):  # an item is due, or it is time to rescan
+                # A timeout is normal here: a delayed item is due, or it is time for the periodic scan.
+                with suppress(TimeoutError):
                     async with asyncio.timeout(seconds):
                         await self._changed.wait()
                 if pause:
@@ -74,7 +78,8 @@ class QueueWatcher(WatchSink):
             self._subscription = self._client._core.watches.add(spec, self, start_revision=revision)
 
     def on_resumed(self) -> None:
-        self._changed.set()  # the server may omit deletions that were compacted meanwhile (etcd #18089)
+        # Scan again, because a resumed watch may omit deletions that were compacted in the meantime (etcd #18089).
+        self._changed.set()
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         unclaimed: set[bytes] = set()

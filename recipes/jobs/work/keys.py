@@ -21,4 +21,5 @@ def results_prefix(pool: str) -> str:
 
 def inboxes_range(pool: str) -> tuple[str, str]:
     """Return the start and the end of the key range of all inboxes of a pool. The start is their common prefix."""
-    return f"{QUEUES}{pool}@", f"{QUEUES}{pool}A"  # "A" follows "@"
+    # "A" is the character after "@" in ASCII, so the range covers every key with the first prefix.
+    return f"{QUEUES}{pool}@", f"{QUEUES}{pool}A"
