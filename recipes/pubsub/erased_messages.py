@@ -75,7 +75,8 @@ class ConfirmedMessages:
         self.mark: StoreMark | ResponseHeader = StoreMark()
         self._newest: _LastMessage | None = None
         self._core = ref(core)
-        self._last: dict[tuple[bytes, str], _LastMessage] = {}  # the least recently used first
+        # This has the last confirmed message by namespace and topic. The least recently used topic comes first.
+        self._last: dict[tuple[bytes, str], _LastMessage] = {}
         self._unchecked: list[_LastMessage] = []
 
     def add(
@@ -136,7 +137,7 @@ class ConfirmedMessages:
 
 async def _check(core: Core, messages: list[_LastMessage]) -> None:
     for message in sorted(messages, key=lambda message: message.offset, reverse=True):
-        # A backup that has this message has all earlier writes too.
+        # Check the newest message first. If the restored backup has it, the backup has all earlier messages too.
         if await message.check(core):
             return
 

@@ -63,7 +63,8 @@ class KeyListing:
         try:
             page = await self._read(self._keys[places])
         except ClientError as error:
-            # A full etcd rejects some txns, and a server may allow fewer operations in one.
+            # Fall back to scanning if the txn is rejected: etcd rejects some txns when it is full, and a server may
+            # have a lower limit on operations.
             if error.message != TooManyOperationsError.message and not is_store_full(error):
                 raise
             self._is_useful = False

@@ -78,7 +78,8 @@ async def read_state(
     except ClientError as error:
         if writes or error.code != Code.PERMISSION_DENIED:
             raise
-        found = await client.txn(then=reads, timeout=timeout)  # a role with only the messages and the floor can trim
+        # Retry without the buckets. A role that can access only the messages and the floor key can still trim.
+        found = await client.txn(then=reads, timeout=timeout)
         buckets = []
     return RetentionState(keys, found.revision, found.range(first).count, found.range(first + 1).first, buckets)
 

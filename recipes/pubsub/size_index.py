@@ -34,7 +34,8 @@ async def measure(
         keep_bytes: The limit.
         overhead_bytes: Added to the size of each message.
     """
-    # A segment that is newer than its own record predates a store reset.
+    # Drop the segments that are already trimmed, and those with an offset above the revision of the record that holds
+    # them. The latter are from before a reset of the store.
     segments = [one for one in known if state.floor_offset < one[0] < state.policy_revision]
     sizes = await _read_sizes(client, state, segments[-1][0] if segments else 0, keep_bytes, overhead_bytes)
     if sizes.total() >= keep_bytes:

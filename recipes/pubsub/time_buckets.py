@@ -67,7 +67,8 @@ class TimeBuckets:
             if verify or lease_id != self._current:
                 await self.renew_bookkeeping_lease(timeout, verify=verify)
                 self._current = lease_id
-        except OutcomeUnknownError as error:  # anything it left behind expires
+        except OutcomeUnknownError as error:
+            # The unknown outcome is harmless, because any lease or key that the request created will expire.
             raise UnavailableError(f"no lease for messages of topic {self._keys.name!r}: {error}") from error
         return lease_id
 
@@ -92,7 +93,8 @@ class TimeBuckets:
     async def _open(self, lease_id: int, timeout: float | timedelta | None) -> None:
         bucket = self._keys.bucket(lease_id)
         live = f"{bucket}/live"
-        # A revoked lease is granted again under the same id. Its old bucket has to be folded first.
+        # A revoked lease is granted again under the same id. So create the bucket only after `fold` has removed the old
+        # one's keys.
         create = Txn([Version(live) == 0, Version(bucket) == 0], [Put(live, "", lease=lease_id)])
         while True:
             state = await read_state(self._client, self._keys, create, timeout=timeout)

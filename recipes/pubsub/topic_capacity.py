@@ -52,7 +52,7 @@ class TopicCapacity:
         self._use_room(_rooms.get(client._core, ASSUMED_ROOM_BYTES))
         self._mean_bytes = 0
         self.largest_bytes = 0
-        # The count has a random start, so that short-lived publishers check too.
+        # The count starts at a random value, so that short-lived publishers sometimes check the topic's size too.
         self.unchecked_bytes = random.randrange(self.check_bytes)
 
     def _use_room(self, room_bytes: int) -> None:

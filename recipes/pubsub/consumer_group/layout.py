@@ -137,7 +137,8 @@ def progress_by_shard(begin: KeyValue, items: Iterable[KeyValue], count: KeyValu
     if len(totals) == 1 and (total := totals.pop()):
         valid = {number: record for number, record in records.items() if record.is_valid_for(total)}
         return [valid.get(number, start) for number in range(total)]
-    # Older records do not name their layout. Only the lowest offset is valid in every layout.
+    # Older records do not store the number of shards. Use the lowest offset for all shards, which is safe whatever that
+    # number was.
     offsets = [records.get(number, start).offset for number in range(max(records, default=-1) + 1)]
     return [ShardProgress(min(offsets, default=0))] * len(offsets)
 

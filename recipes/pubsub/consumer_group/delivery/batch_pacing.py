@@ -58,10 +58,12 @@ class BatchPacing:
         self._probes = 0
         self._probed_through = 0
         self._random = Random()
-        self._shares: list[float] = []  # of the full batches of the current size
-        self._smaller: _Sample | None = None  # the previous size, unless a batch has timed out since
+        # For each full batch of the current size, this has the fraction of the timeout that its call took.
+        self._shares: list[float] = []
+        # This is the measurement for the previous, smaller size. It is None if a batch has timed out since.
+        self._smaller: _Sample | None = None
 
-    # outcomes
+    # The methods below record the outcomes of calls.
 
     def succeeded(self, count: int, timeout_share: float) -> None:
         """Record that a call with ``count`` messages has succeeded, in this share of its timeout."""
@@ -91,7 +93,7 @@ class BatchPacing:
         """Whether so many calls have failed in a row that the backoff is at its maximum."""
         return self._backoff == BACKOFF_SECONDS_MAX
 
-    # probes
+    # The methods below control probes, which are small batches that test whether any call can succeed.
 
     @property
     def may_probe(self) -> bool:
@@ -113,7 +115,7 @@ class BatchPacing:
         self._probes += 1
         self._probed_through = max(self._probed_through, offset)
 
-    # the size
+    # The methods below adjust the batch size.
 
     def _grow(self, timeout_share: float) -> None:
         self._shares.append(timeout_share)

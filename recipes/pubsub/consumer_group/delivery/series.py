@@ -72,7 +72,8 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         self._is_plain = isinstance(handler.function, OnThread)
         self._place = 0
         self._is_cut = False
-        self._lock = _thread.RLock()  # A plain handler's thread advances the series while the loop cuts it.
+        # The lock is needed because a plain handler's thread advances the series while the event loop may call `cut`.
+        self._lock = _thread.RLock()
         self._began_at = now()
         # No message may begin after the lease has ended, even if the process was paused and no timer has fired yet.
         self._ends_at = self._began_at + min(SERIES_SECONDS, self._shard.partition.session.remaining)
@@ -113,7 +114,8 @@ class SeriesAttempt(DeliveryAttempt[Any]):
             self.item = item
             self._signal = StopSignal(self._runner.source)
             self._began_at = time
-            if self._is_traced:  # only by metrics, since there are no series while spans are recorded
+            # Here, tracing only records metrics, because series are not used while spans are recorded.
+            if self._is_traced:
                 handled._trace.end()
                 self._begin_trace(has_span=False)
         return True
@@ -125,7 +127,8 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         """Leave that to :meth:`cut`. No timeout expires before it, so one timer serves all messages until then."""
 
     def became_long(self, seconds: float, allowed_seconds: float) -> None:
-        self.cut()  # The record names one message, so the attempt has to stay with it.
+        # End the series at the current message, because the stored record of a long call names only one message.
+        self.cut()
         super().became_long(seconds, allowed_seconds)
 
     def stop(self, reason: StopReason) -> None:

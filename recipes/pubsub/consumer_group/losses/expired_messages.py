@@ -63,7 +63,8 @@ async def fold(
     keys = state.keys
     if not state.expired:
         return
-    # An older topic may still have the batch counters of buckets that were folded.
+    # Also remove leftover batch counters. An older topic may still have them for buckets whose expiry was already
+    # processed.
     stale = {bucket.key for bucket in state.expired} | keys.batched_messages(state.buckets).keys()
     removed = sorted(bucket for bucket in stale if state.get(f"{bucket}/live") is None)[:FOLDED_BUCKETS]
     txn = Txn(
@@ -140,7 +141,9 @@ def _estimate_after(bucket: KeyValue, offset: int, batched: int = 0) -> int:
     revisions = bucket.mod_revision - bucket.create_revision + 1
     later = min(revisions, max(0, bucket.mod_revision - offset))
     messages = bucket.version + batched
-    if revisions > RESTORE_GAP_REVISIONS:  # the rate per revision is not steady, so use the upper bound
+    # The bucket probably spans a restore, which skips revisions. An estimate per revision would be wrong, so use the
+    # upper bound.
+    if revisions > RESTORE_GAP_REVISIONS:
         return math.ceil(messages * min(bucket.version, later) / bucket.version)
     return math.ceil(messages * later / revisions)
 
@@ -159,7 +162,8 @@ async def _read_expired(client: Client, state: RetentionState, after: int) -> _E
 async def _list_bucket(client: Client, state: RetentionState, bucket: KeyValue, after: int) -> dict[bytes, KeyValue]:
     """Return the messages after an offset that expired with a bucket. Those that a trim deleted are counted already."""
     revision = max(bucket.mod_revision, state.floor_revision)
-    if not await client.range(f"{bucket.key}/live", revision=revision):  # the last trim came after the expiry
+    # The bucket had already expired at the last trim, so its messages must be read at an earlier revision.
+    if not await client.range(f"{bucket.key}/live", revision=revision):
         revision = bucket.mod_revision
         after = max(after, state.floor_offset)
     offsets = max(after + 1, bucket.create_revision), bucket.mod_revision

@@ -71,7 +71,7 @@ class CrashSuspects:
         self._written: dict[str, _CountedCall] = {}
         self._stored: dict[str, _CountedCall] = {}
 
-    # finding the suspects
+    # The methods below find the suspects.
 
     def pass_unrecorded(self, revision: list[Message]) -> None:
         """Update :attr:`expects_more` for the next revision beyond the dead owner's record."""
@@ -83,7 +83,8 @@ class CrashSuspects:
         self.marked[message.id] = not is_revived or message.id in self._named_in_record
         if self._may_guess and not is_revived:
             self._may_guess = False
-            # The cause is usually the oldest message. Guess only once, and never use up a message's last attempt.
+            # The oldest message is the most likely cause of the crash, so count an attempt for it. This guess is made
+            # only once, and never uses up a message's last attempt.
             if message.id not in self._attempts.tries and self._attempts.tries_max > 1:
                 self._attempts.count(message.id)
 
@@ -95,12 +96,13 @@ class CrashSuspects:
         """Return what a marked message's history implies for its next call."""
         if not self.marked[message.id]:
             return Suspicion.NONE
-        if message.id in self._split:  # it was in two crashes
+        # A batch size is recorded for this message, so it was in flight during at least two crashes.
+        if message.id in self._split:
             return Suspicion.SUSPECT
         tries = self._attempts.tries.get(message.id, 0)
         return Suspicion.after(max(1, tries), is_last=tries + 1 >= self._attempts.tries_max)
 
-    # calling them
+    # The methods below start the calls that handle suspects.
 
     def next_admitted(self, admit: Admit) -> Message | None:
         """Remove and return the first waiting message if it gets the consent. Pass its call to :meth:`isolate`."""
@@ -159,7 +161,7 @@ class CrashSuspects:
         """Return whether a crash would be charged to the call that begins with this message."""
         return any(call.first_id == message_id for call in (*self._counted.values(), *self._stored.values()))
 
-    # committing
+    # The methods below provide the state to commit.
 
     @property
     def must_be_stored(self) -> bool:
