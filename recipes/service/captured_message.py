@@ -23,7 +23,9 @@ def captures_message(method: F) -> F:
     def call(self: object, topic: str, value: Publishable, **options: Any) -> Coroutine[Any, Any, object]:
         try:
             payload = to_payload(value)
-        except Exception as error:  # The caller expects it at the await, as with gather(return_exceptions=True).
+        except Exception as error:
+            # Raise the error when the result is awaited, as an `async def` would. `gather(return_exceptions=True)`
+            # relies on that.
             failure = _raise(error)
             failure.__qualname__ = method.__qualname__  # type: ignore[attr-defined]
             return failure

@@ -109,7 +109,8 @@ class HandlerLoops:
         stores = [declaration.schedules for declaration in selected if declaration.schedules is not None]
         if stores:
             loops["scheduler"] = self._serve_schedules
-        if len(stores) > len(self._stores):  # a task was declared late
+        # A task was declared after the start, so restart the scheduler with the new list.
+        if len(stores) > len(self._stores):
             self._stores = stores
             self._stores_changed.set()
         for description, run in loops.items():
@@ -126,7 +127,9 @@ class HandlerLoops:
             prefix = schedulers_prefix(self._name, digest("/".join(sorted(store.queue for store in self._stores))))
             scheduler = Scheduler(self._stores, WorkerList(self._client, prefix, self._ttl, self.host, what=what))
             await first_of(scheduler.run(), self._stores_changed.wait())
-            await self._stores_changed.wait()  # the scheduler returns if the user may read no schedules
+            # The scheduler returns early if the user may not read any schedules. Do not restart it until the list of
+            # tasks changes.
+            await self._stores_changed.wait()
 
     def drain(self) -> asyncio.Task[None]:
         """Stop claiming and begin the drain period, unless it has begun. Return the task that waits for handlers."""
@@ -135,7 +138,8 @@ class HandlerLoops:
             self._session.begin_shutdown()
             self._stop.set()
             for task in self._tasks.values():
-                task.cancel()  # each recipe waits for its running handlers, and cancels them after the drain period
+                # A cancelled recipe waits for its running handlers, and cancels them only after the drain period.
+                task.cancel()
             self._draining = start_detached(self._wait_for_handlers(), name="recipes-drain-handlers", log_failure=False)
         return self._draining
 
@@ -165,7 +169,8 @@ class HandlerLoops:
 
     async def close(self) -> None:
         """Release whatever the loops still hold."""
-        # A cancelled recipe leaves slow cleanup, such as committing offsets, to the background. That needs the session.
+        # A cancelled recipe finishes slow cleanup, such as committing offsets, in the background. Wait for that cleanup
+        # before closing the session, which it needs.
         cleanup = asyncio.ensure_future(wait_for_cleanup(self._client))
         has_timed_out = False
         try:
@@ -173,5 +178,6 @@ class HandlerLoops:
             has_timed_out = not cleanup.cancelled() and not cleanup.result()
         finally:
             await self._record.close()
-            with past_deadline(has_timed_out):  # do not wait twice for an unreachable cluster
+            # If the cleanup has timed out, the cluster is probably unreachable, so do not wait for it a second time.
+            with past_deadline(has_timed_out):
                 await self._session.close()

@@ -54,7 +54,8 @@ class Inspection:
                 loop.run_until_complete(stop())
 
 
-_current: Inspection | None = None  # Not a context variable, because the import may start a service on another thread.
+# This is a global and not a context variable, because the import may start a service on another thread.
+_current: Inspection | None = None
 
 
 def current_inspection() -> Inspection | None:

@@ -98,7 +98,8 @@ class ProblemRecord:
                 maintaining = writer.maintain(sessions, self._write, self._wait_for_change)
                 await first_of(maintaining, self._wait_until_healthy())
             finally:
-                with past_deadline(True):  # an unreachable cluster must not delay the shutdown
+                # Close without a long wait, so that an unreachable cluster does not delay the shutdown.
+                with past_deadline(True):
                     await sessions.close()
             await asyncio.sleep(WRITE_INTERVAL_SECONDS)
 
@@ -164,7 +165,7 @@ async def keep_stored(client: Client, service: str, ttl: int | timedelta, proble
 
 def _writer(client: Client, service: str) -> RecordWriter:
     def log_denied(error: ClientError) -> None:
-        # Not a warning: the problem was one.
+        # Log at the info level, because the problem itself has already been logged as a warning.
         if error.code == Code.PERMISSION_DENIED:
             logger.info("service %s: kvctl cannot show its problems; run: %s", service, grant_command(client, service))
         else:

@@ -47,7 +47,8 @@ class ReloaderGuard:
         if is_reloader_parent():
             logger.info("stopping %r in the reloader's parent process; the child runs it", self._runtime)
             if self._runtime.announcer is not None:
-                self._runtime.announcer.skips_delay = True  # this process has served no requests
+                # Skip the drain delay, because this process has served no requests.
+                self._runtime.announcer.skips_delay = True
             run_in_background(start_detached(self._runtime.stop(), name="recipes-reloader"))
         elif polls:
             self._check_later(polls)

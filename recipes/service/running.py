@@ -31,5 +31,6 @@ __all__ = [
     "wait_for_kinds",
 ]
 
-# Python 3.15 imports a module for its first traceback. That must not happen during a shutdown.
+# Python 3.15 imports a module when it formats its first traceback. Trigger that import now, so that it does not happen
+# during a shutdown.
 traceback.format_exception(Exception())

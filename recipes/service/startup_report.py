@@ -53,7 +53,8 @@ def report_start(service: str, declarations: Declarations, workload: Workload | 
             "pass workers=False if it has none",
             service,
         )
-    else:  # common for a service that only registers, locks or reads settings
+    else:
+        # Having no handlers is normal for a service that only registers, locks or reads settings.
         logger.info("service %s has no handlers", service)
 
 
@@ -65,7 +66,8 @@ def _report_workload(service: str, declarations: Declarations, workload: Workloa
         logger.info("service %s leaves these pools to other processes: %s", service, ", ".join(others))
         left_out = [one for one in declarations if one.pool in others and one.kind != "broadcast"]
         _report_left_out(service, left_out, ["--pools", ",".join(others)])
-    # Elsewhere this option is the number of threads. Here it only limits what the handlers' own options allow.
+    # In other task queues, the concurrency option sets the number of threads. Here it is only an upper limit, so
+    # explain it if the handlers' own limits add up to less.
     limits = [one.concurrency or math.inf for one in selected if one.kind not in ("leader", "relay")]
     if workload.concurrency is not None and 0 < sum(limits) < workload.concurrency:
         logger.info(

@@ -45,7 +45,8 @@ class Views:
         is_own = False
         if self._late.get(arguments) is not view:
             self._forget_closed()
-            winner = self._late.setdefault(arguments, view)  # another thread may have been faster
+            # Another thread may have added a view with these arguments in the meantime. If so, use that view.
+            winner = self._late.setdefault(arguments, view)
             is_own = winner is view
             if is_own:
                 internals.open_soon(view, loop)
@@ -54,7 +55,8 @@ class Views:
             try:
                 run_blocking(internals.wait_until_open(view), loop)
             except ClientError:
-                if is_own:  # The caller does not get the view, so it must not keep retrying.
+                # Close the view that this call opened. The caller never gets it, so it would keep retrying forever.
+                if is_own:
                     run_blocking(view.close(), loop)
                 raise
         return view
@@ -62,7 +64,8 @@ class Views:
     def _loop(self) -> asyncio.AbstractEventLoop:
         if self._runtime.is_blocking:
             return background_loop()
-        loop = self._runtime.connection.service_loop or running_loop()  # a forked child has no service loop
+        # A forked child has no service loop, so fall back to the caller's running loop.
+        loop = self._runtime.connection.service_loop or running_loop()
         if loop is None:
             raise RuntimeError("discover() needs an event loop in a forked child: call it from async code")
         return loop

@@ -89,7 +89,9 @@ class WorkerRecord:
         self._process = unique_owner()
         self._started = int(time.time())
         self._state = "running"
-        self._keys: set[str] = set()  # where the record may be; it moves when a handler is declared late
+        # These are the keys under which the record may be stored. Its key changes when a handler is declared after the
+        # start.
+        self._keys: set[str] = set()
         self._changed = asyncio.Event()
         self._closed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -135,7 +137,9 @@ class WorkerRecord:
         if is_new_list:
             await self._client.txn(then=[Put(list_key, handlers), *write, *await self._cleanup(list_key)])
         self._keys = {key}
-        if is_new_list:  # once per release, and not in every process of a fleet
+        # Only the first process with a new list of handlers looks for stranded jobs, so the check runs once per
+        # release.
+        if is_new_list:
             tasks = [one.name for one in self._declared if one.kind == "task"]
             await report_stranded(self._client, self._first_name, tasks)
 

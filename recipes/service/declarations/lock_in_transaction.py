@@ -44,7 +44,8 @@ async def for_callers_transaction(lock: Acquirable[Any], label: str) -> Any:
     if (answer := _answers.get(executor)) is None:
         try:
             answer = _answers[executor] = executor.submit(Caller.on_this_thread, None)
-        except RuntimeError:  # This task has outlived the call of async_to_sync.
+        except RuntimeError:
+            # The executor accepts no more work, because this task has outlived the call of `async_to_sync`.
             return lock
     if not answer.done():
         await asyncio.wait({asyncio.wrap_future(answer)}, timeout=ANSWER_SECONDS_MAX)
@@ -163,7 +164,8 @@ class _LockWithoutAnswer:
                 f"{self._label} cannot last until the commit, because it was taken while its transaction's thread was "
                 "busy; take the lock before you start other queries, or around the call of async_to_sync"
             )
-        if not self._is_open:  # The block has ended on its own thread in the meantime.
+        # The block may have ended on another thread in the meantime, so remove the refusals that were just added.
+        if not self._is_open:
             self._allow_writes()
 
     def _allow_writes(self) -> None:

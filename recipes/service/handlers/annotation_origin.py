@@ -43,10 +43,12 @@ def _origins(source: str) -> Mapping[str, str]:
     """Return the dotted origin of each name that a module imports. That of its own classes is their bare name."""
     try:
         tree = ast.parse(source)
-    except SyntaxError:  # the file has changed since it was imported
+    except SyntaxError:
+        # The file has changed since it was imported, and is no longer valid Python.
         return {}
     origins: dict[str, str] = {}
-    for node in ast.walk(tree):  # breadth first, so the outermost binding of a name wins
+    # `ast.walk` is breadth-first, so `setdefault` keeps the outermost binding of each name.
+    for node in ast.walk(tree):
         if isinstance(node, ast.ClassDef):
             origins.setdefault(node.name, node.name)
         elif isinstance(node, ast.Import):

@@ -49,7 +49,8 @@ class HandlerCall:
 
     kind: CallKind
     name: str
-    arguments: Mapping[str, Any] = field(repr=False)  # they may be secret
+    # The repr omits the arguments, because they may contain secrets.
+    arguments: Mapping[str, Any] = field(repr=False)
     context: Any = field(repr=False)
 
 
@@ -101,7 +102,8 @@ class AroundHooks:
         self._client = client
         self._service = service
         self._hooks: list[_Hook] = []
-        self._plain_handler = ""  # the label of one, for the error
+        # This is the label of any plain (non-async) handler. The error for an async hook names it.
+        self._plain_handler = ""
 
     def add(self, function: Callable[..., Any], *, allow_async: bool) -> None:
         """Add a hook. That of a second import of its module replaces the first.

@@ -112,7 +112,8 @@ class HandlerSignature:
         namespace = _globals_of(target)
         self._namespace = namespace
         declared = _declared_signature(target)
-        if decorator != "locked" and _is_unbound_method(function, declared):  # only a lock's caller is the application
+        # A locked function may be a method, because the application calls it. Other handlers are called by a worker.
+        if decorator != "locked" and _is_unbound_method(function, declared):
             raise TypeError(
                 f"{self.label}: a worker has no instance or class to call a method on; declare a module-level "
                 "function, a @staticmethod, or the bound method of an object"
@@ -124,7 +125,8 @@ class HandlerSignature:
         self._full = declared.replace(
             parameters=parameters, return_annotation=_resolve_if_possible(declared.return_annotation, namespace)
         )
-        # Only a subscription has batches. A locked function's caller may pass it a list of other locks.
+        # Look at the item type of a list only for a subscription, which may take a batch. For a locked function, a list
+        # of locks is an ordinary argument.
         types = {
             one.name: _item_type(one.annotation) if decorator == "subscribe" else one.annotation for one in parameters
         }
@@ -219,7 +221,8 @@ class HandlerSignature:
         bound = inspect.BoundArguments(self._full, dict(values))
         if self.context is not None:
             bound.arguments[self.context] = context
-        # Positions must have no gaps. Otherwise omitted arguments stay omitted: a wrapper may supply them.
+        # Fill in defaults only if positional arguments could otherwise have gaps. In other cases, omitted arguments
+        # stay omitted, because a wrapper may supply them.
         if self._has_positional_only or self._var_positional in values:
             bound.apply_defaults()
         return bound
@@ -236,7 +239,8 @@ def complete_adapter(annotation: Any, **options: Any) -> TypeAdapter[Any]:
     """Return a ``TypeAdapter``. Raises for a missing name, which newer pydantic reports only at the first use."""
     import pydantic
 
-    if hasattr(annotation, "model_rebuild"):  # pydantic 2.9 checks a bare model only at the first use too
+    # Rebuild a model explicitly, because pydantic 2.9 would report its missing names only at the first use.
+    if hasattr(annotation, "model_rebuild"):
         annotation.model_rebuild()
     adapter: TypeAdapter[Any] = pydantic.TypeAdapter(annotation, **options)
     if not getattr(adapter, "pydantic_complete", True):
@@ -246,7 +250,8 @@ def complete_adapter(annotation: Any, **options: Any) -> TypeAdapter[Any]:
 
 def _declared_signature(function: Callable[..., object]) -> inspect.Signature:
     """Return the signature that callers see."""
-    # Django's method_decorator passes a partial of a bound method that claims to wrap the unbound one.
+    # Stop unwrapping at a partial. Django's `method_decorator` passes a partial of a bound method, whose `__wrapped__`
+    # is the unbound method with its `self` parameter.
     inner = inspect.unwrap(function, stop=lambda layer: isinstance(layer, partial) or hasattr(layer, "__signature__"))
     if isinstance(inner, partial) and not inner.keywords:
         return signature_of(partial(inner.func, *inner.args))
@@ -273,9 +278,11 @@ def _is_unbound_method(function: object, signature: inspect.Signature) -> bool:
 def _resolve(annotation: object, namespace: dict[str, Any]) -> object:
     """Return an annotation with its names resolved, also inside generics."""
     holder = SimpleNamespace(__annotations__={"value": annotation})
-    # Separate locals disable the cache of ForwardRef, in which all modules share the meaning of Optional["Order"].
+    # Passing separate locals disables the cache of ForwardRef. With that cache, Optional["Order"] would resolve to the
+    # same class in every module.
     resolved = get_type_hints(holder, namespace, {}, include_extras=True)["value"]
-    return None if resolved is NoneType else resolved  # FastAPI would take NoneType for a response model
+    # Turn NoneType back into None, because FastAPI would treat NoneType as a response model.
+    return None if resolved is NoneType else resolved
 
 
 def _resolve_if_possible(annotation: object, namespace: dict[str, Any]) -> object:
@@ -292,7 +299,8 @@ def _provider(annotation: object, namespace: dict[str, Any]) -> str | None:
 def _library_path(annotation: object, namespace: dict[str, Any]) -> str:
     """Return the dotted name of an annotation's type if that is the library's, or else an empty string."""
     kind = _bare_type(annotation)
-    if isinstance(kind, str):  # imported under TYPE_CHECKING
+    # The annotation is still a string if its type is imported only under TYPE_CHECKING.
+    if isinstance(kind, str):
         dotted = re.sub(r"(\w+\.)?Optional\[|\]|\| None|None \||[ '\"]", "", kind)
         return library_name(dotted, namespace) or ""
     if isinstance(kind, type) and kind.__module__.startswith("recipes."):

@@ -56,11 +56,14 @@ class GunicornMaster:
 def _children(parent: int) -> dict[int, float]:
     """Return the age in seconds of each live child of a process."""
     found = {}
-    with suppress(OSError):  # not Linux
+    # /proc exists only on Linux.
+    with suppress(OSError):
         uptime = float(Path("/proc/uptime").read_text().split()[0])
         for pid in filter(str.isdigit, os.listdir("/proc")):
-            with suppress(OSError):  # it has exited
-                fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()  # after the program's name
+            # The process may have exited since the listing.
+            with suppress(OSError):
+                # Split only the text after the program's name, which is in parentheses and may contain spaces.
+                fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
                 if int(fields[1]) == parent and fields[0] != b"Z":
                     found[int(pid)] = uptime - int(fields[19]) / os.sysconf("SC_CLK_TCK")
     return found
@@ -68,9 +71,11 @@ def _children(parent: int) -> dict[int, float]:
 
 def _open_files(pid: int) -> set[str]:
     found = set()
-    with suppress(OSError):  # not Linux, another user's process, or it has exited
+    # This fails on systems other than Linux, for another user's process, and for a process that has exited.
+    with suppress(OSError):
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-            with suppress(FileNotFoundError):  # closed meanwhile
+            # The descriptor may have been closed since the listing.
+            with suppress(FileNotFoundError):
                 found.add(os.readlink(descriptor))
     return found
 
@@ -79,12 +84,14 @@ def _tcp_listeners() -> set[str]:
     found: set[str] = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with suppress(OSError), open(table) as lines:
-            rows = map(str.split, islice(lines, 1, None))  # listeners come first; a busy server has many other rows
+            # The kernel lists the listening sockets first. Stop after them, because a busy server has many other rows.
+            rows = map(str.split, islice(lines, 1, None))
             found.update(f"socket:[{row[9]}]" for row in takewhile(lambda row: row[3] == TCP_LISTEN, rows))
     return found
 
 
 def _unix_listeners() -> set[str]:
-    with suppress(OSError), open("/proc/net/unix", errors="replace") as lines:  # a row ends with an arbitrary path
+    # Each row ends with a socket's path, which may not be valid UTF-8.
+    with suppress(OSError), open("/proc/net/unix", errors="replace") as lines:
         return {f"socket:[{row[6]}]" for row in map(str.split, lines) if len(row) > 6 and row[3] == UNIX_LISTEN}
     return set()

@@ -32,7 +32,8 @@ class ConditionalDefault:
         self.applies = applies
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        # A later handler that calls its predecessor ends the process in its own way.
+        # Do nothing if a newer handler has replaced this one and is calling it. That handler ends the process in its
+        # own way.
         if self.applies() and signal.getsignal(number) is self:
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
@@ -60,7 +61,9 @@ class Interception:
     @property
     def is_handled(self) -> bool:
         """Whether the program has a handler of its own. Ctrl-C's from Python and ``asyncio.run`` do not count."""
-        if self.number != signal.SIGINT:  # a program may reuse those for SIGTERM
+        # For other signals, every callable handler counts, because a program may install Python's Ctrl-C handler for
+        # SIGTERM.
+        if self.number != signal.SIGINT:
             return callable(self._previous)
         is_from_runner = getattr(getattr(self._previous, "func", None), "__module__", "") == "asyncio.runners"
         return callable(self._previous) and self._previous is not signal.default_int_handler and not is_from_runner
@@ -95,7 +98,8 @@ class Interception:
         """
         signal.signal(self.number, self)
         loop = asyncio._get_running_loop()
-        if self.is_loop_handler and loop is not None and self.number != signal.SIGINT:  # Ctrl-C is never delayed
+        # Ctrl-C is never delayed, so SIGINT needs no filter.
+        if self.is_loop_handler and loop is not None and self.number != signal.SIGINT:
             self._filter = _WakeupFilter(loop, self)
 
     def remove(self) -> None:
@@ -135,11 +139,14 @@ class Interception:
 
     def resend(self) -> None:
         """Make the main thread run this handler again. Safe on any thread."""
-        if is_gevent_patched():  # a thread's ident is that of a greenlet, and the handler must not run in a callback
+        # Under gevent, `pthread_kill` cannot be used, because a thread's ident is that of a greenlet. Raise the signal
+        # in a new greenlet, because the handler must not run in an event loop callback.
+        if is_gevent_patched():
             from recipes._runtime.event_loops.gevent_loops import spawn
 
             spawn(signal.raise_signal, self.number)
-        elif hasattr(signal, "pthread_kill"):  # interrupts the system call in which the main thread may be blocked
+        elif hasattr(signal, "pthread_kill"):
+            # Sending the signal to the main thread interrupts any system call in which that thread is blocked.
             signal.pthread_kill(threading.main_thread().ident or 0, self.number)
         else:
             signal.raise_signal(self.number)
@@ -171,7 +178,8 @@ class _WakeupFilter:
 
     def is_installed(self) -> bool:
         """Return False if the loop has taken the descriptor back, as asyncio's ``add_signal_handler`` does."""
-        current = signal.set_wakeup_fd(self._writer.fileno())  # there is no getter
+        # Python has no getter for the wakeup descriptor, so set it and restore the returned value.
+        current = signal.set_wakeup_fd(self._writer.fileno())
         signal.set_wakeup_fd(current)
         return current == self._writer.fileno()
 
@@ -208,12 +216,14 @@ def is_out_of_reach(number: int) -> bool:
     handler = signal.getsignal(number)
     if handler is not signal.SIG_DFL:
         return not callable(handler)
-    # Python does not notice the handlers that uWSGI or gevent.signal_handler() install.
+    # Ask the C API, because `signal.getsignal` does not see the handlers that uWSGI or `gevent.signal_handler()`
+    # install.
     try:
         import ctypes
 
         get_handler = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))
-    except (ImportError, AttributeError):  # a build without ctypes, or an embedded one that does not export its API
+    except (ImportError, AttributeError):
+        # This Python was built without ctypes, or is embedded and does not export its C API.
         return False
     return get_handler(number) is not None
 
@@ -229,7 +239,8 @@ def restore_defaults() -> None:
 def flush_output() -> None:
     """Flush the standard streams, before an exit that would not."""
     for stream in (sys.stdout, sys.stderr):
-        with suppress(AttributeError, OSError, RuntimeError, ValueError):  # missing, broken, interrupted or closed
+        # A stream may be None, broken or closed, or a signal may have interrupted a write to it.
+        with suppress(AttributeError, OSError, RuntimeError, ValueError):
             stream.flush()
 
 
@@ -237,4 +248,5 @@ def _die(number: int) -> None:
     flush_output()
     signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)
-    os._exit(128 + number)  # the kernel does not apply default actions to PID 1
+    # This line is reached in PID 1, to which the kernel does not apply a signal's default action.
+    os._exit(128 + number)

@@ -76,7 +76,8 @@ class WorkerCheck:
                 counts = await read_counts(store)
                 if not counts.queued or counts.running or counts.idle_consumers or counts.pause:
                     return
-                workers = await read_workers(store.client)  # a worker whose slots are all taken shows only here
+                # The counts miss a worker whose slots are all taken by other tasks, so check the worker records too.
+                workers = await read_workers(store.client)
         except (ClientError, TimeoutError) as error:
             logger.debug("task %r: could not check for a worker: %r", store.name, error)
             return
@@ -132,7 +133,9 @@ async def _report(client: Client, service: str, name: str) -> None:
 async def task_names(client: Client, root: str, service: str, start: str | bytes, end: str | bytes) -> list[str]:
     """Return the names in a range below a root that consist of the service's name, a dot and a function's name."""
     names = []
-    while to_bytes(start) < to_bytes(end):  # A role is denied even an empty range at the end of its keys.
+    # Stop before the range becomes empty, because the server denies a role even an empty range at the end of its
+    # permitted keys.
+    while to_bytes(start) < to_bytes(end):
         first = (await client.range(start, range_end=end, keys_only=True, limit=1)).first
         if first is None:
             break

@@ -14,6 +14,7 @@ class DefaultTopic(Topic):
         return Retention(self._client, self._keys, policy, trims_handled=True)
 
     def __del__(self) -> None:
-        # The service has evicted this publisher, or its constructor has failed.
+        # This runs when the service evicts the publisher from its cache. The attribute is missing if the constructor
+        # failed.
         if hasattr(self, "_retention"):
             self._retention.close()

@@ -36,7 +36,8 @@ def kind_fields(adapter: TypeAdapter[Any], name: str) -> Iterator[KindField | No
         fields = [
             KindField(read_as, field.get(_PUBLISHED_AS, read_as), _constants(field, definitions))
             for read_as, field in properties.items()
-            if isinstance(field, dict) and name in (read_as, field.get(_PUBLISHED_AS))  # a schema may be a bool
+            # A JSON schema may be a bool instead of a dict.
+            if isinstance(field, dict) and name in (read_as, field.get(_PUBLISHED_AS))
         ]
         yield max(fields, key=lambda field: field.read_as == name, default=None)
 
@@ -45,7 +46,8 @@ def _properties(schema: Schema) -> Iterator[Schema]:
     """Yield the properties of a model, or of each model of a union."""
     definitions = schema.get("$defs", {})
     for member in union_members(schema, definitions):
-        for model in member.get("oneOf", [member]):  # a union with a discriminator
+        # A union with a discriminator lists its models under "oneOf".
+        for model in member.get("oneOf", [member]):
             for alternative in union_members(model, definitions):
                 yield alternative.get("properties", {})
 
@@ -62,7 +64,8 @@ def _json_schema(adapter: TypeAdapter[Any]) -> Schema:
         """Adds each field's published name, and accepts other fields whose types have no schema."""
 
         def generate_inner(self, schema: Any) -> dict[str, Any]:
-            if schema.get("type") in ("model-fields", "typed-dict"):  # only a dataclass's fields know their names
+            # Add each field's name to its schema. Pydantic includes the name only for the fields of a dataclass.
+            if schema.get("type") in ("model-fields", "typed-dict"):
                 fields = {name: {**field, "name": name} for name, field in schema["fields"].items()}
                 schema = {**schema, "fields": fields}
             generated = super().generate_inner(schema)
