@@ -97,7 +97,9 @@ class AuthService:
             try:
                 await node.call(node.log_in, request.name, digest_of(token.encode()), revision)
             except errors.AuthOldRevisionError:
-                continue  # the password may have changed during verification
+                # Users or roles changed while the password was being verified. The password may have changed too, so
+                # verify it again.
+                continue
             return pb.AuthenticateResponse(header=node.response_header(), token=token).SerializeToString()
 
     # -- reading ------------------------------------------------------------------------------------------------------

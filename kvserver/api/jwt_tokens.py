@@ -79,7 +79,8 @@ class SignedTokens:
 
     def read(self, token: bytes) -> tuple[Identity, float] | None:
         """Verify a token; return its identity and remaining lifetime in seconds, or None if it is invalid."""
-        import jwt  # imported lazily: simple tokens do not need it
+        # The import is lazy, because a server that uses simple tokens does not need PyJWT.
+        import jwt
 
         try:
             claims = jwt.decode(

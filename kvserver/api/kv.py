@@ -60,7 +60,8 @@ def _range_call(node: NodeService) -> UnaryHandler:
     Such a request is the tag of ``key``, a length and the key. Hot: called once per client read (benchmark ``range``).
     """
     general = read_call(node, "Range", RangeRequest.FromString, check_range, node.range)
-    plain = read_call(node, "Range", RangeRequest.FromString, unchecked, node.range)  # always valid
+    # This handler skips validation. It gets only requests that consist of a single key, which are always valid.
+    plain = read_call(node, "Range", RangeRequest.FromString, unchecked, node.range)
     get = node.get
     get_as_user = node.get_as_user
     times = node.times
@@ -109,7 +110,8 @@ def _txn_call(node: NodeService) -> UnaryHandler:
         try:
             txn = Txn.parse_if_short(message, node.txn_operations_max) if size <= TXN_BYTES_COUNTED_MAX else None
         except DecodeError:
-            general(conn, stream_id, head, message)  # it reports the error
+            # The general handler parses the message again, and reports the decode error to the client.
+            general(conn, stream_id, head, message)
             return
         if txn is not None:
             write_call(node, "Txn", lambda _: txn, check_txn, node.txn)(conn, stream_id, head, message)
@@ -119,7 +121,8 @@ def _txn_call(node: NodeService) -> UnaryHandler:
             write_call(node, "Txn", lambda _: parsed.result(), unchecked, node.txn)(conn, stream_id, head, message)
 
         if not threads:
-            threads.append(ThreadPoolExecutor(1, "txns"))  # more threads would each make the loop wait
+            # Use a single thread, because each additional one would compete with the event loop for the GIL.
+            threads.append(ThreadPoolExecutor(1, "txns"))
         asyncio.get_running_loop().run_in_executor(threads[0], parse_and_check, message).add_done_callback(resume)
 
     return handle

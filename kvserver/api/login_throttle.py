@@ -70,7 +70,7 @@ class LoginThrottle:
         result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(login.source, []).append(_Attempt(login, verify, result))
         if login.source not in self._workers:
-            # In a task of its own, a check is finished and counted even if its caller disconnects.
+            # Run the checks in a separate task, so that each is finished and counted even if its client disconnects.
             self._workers[login.source] = asyncio.create_task(self._serve(login.source))
         return await result
 
@@ -106,7 +106,8 @@ class LoginThrottle:
         try:
             is_right = await attempt.verify()
         except Exception as error:
-            # This counts as a failure: a cached password needs no bcrypt run, so an overload reveals a wrong one.
+            # An error, such as an overloaded bcrypt pool, counts as a failed login. A correct, cached password needs no
+            # bcrypt run, so the error tells the client that its guess was wrong.
             if not attempt.result.done():
                 attempt.result.set_exception(error)
             return False

@@ -72,7 +72,8 @@ class SharedEvents:
         self.header = header
         self.size = len(header) + sum(map(len, events))
         self.joined = b"".join(events) if self.size <= limits.RESPONSE_PART_BYTES else b""
-        self.parts = [self.joined] if self.joined else events  # the store already joins very large batches
+        # A large batch stays a list of buffers. For a very large one, the store has already joined the events.
+        self.parts = [self.joined] if self.joined else events
 
 
 class WatchCall(StreamCall):
@@ -176,7 +177,8 @@ class WatchCall(StreamCall):
         if self._watches.cancel(watch_id):
             self._forget(watch_id)
             self._control(WatchResponse(watch_id=watch_id, canceled=True))
-            if self._room is not None and not self._id_fields:  # No watcher is left to use the awaited memory.
+            # If no watcher is left, stop waiting for memory for the next delivery.
+            if self._room is not None and not self._id_fields:
                 self._release_room()
                 self.on_drained()
 
@@ -184,7 +186,9 @@ class WatchCall(StreamCall):
         self._id_fields.pop(watch_id, None)
         self._fragmenting.discard(watch_id)
         if self._room is not None and self._room.size:
-            self._release_room()  # it may have been reserved for this watcher
+            # Release the memory that is reserved for the next delivery, because it may have been meant for this
+            # watcher.
+            self._release_room()
 
     def _control(self, response: WatchResponse, revision: int | None = None) -> None:
         response.header.CopyFrom(self._node.response_header(revision))
@@ -199,7 +203,8 @@ class WatchCall(StreamCall):
         """
         try:
             return self._send(watch_ids, revision, events)
-        except Exception:  # fail only this stream, not the member, which is in the middle of a turn
+        except Exception:
+            # An unexpected error ends only this stream. If it propagated into the engine, it would stop the member.
             fault = internal_error("Watch")
             self._end(fault.code, fault.message)
             return True
@@ -245,14 +250,17 @@ class WatchCall(StreamCall):
             return False
         if size <= RESPONSE_SMALL_BYTES or budget.has_room(size):
             return True
-        # Evictable, because no delivery follows if the watchers were cancelled during the wait.
+        # Let the budget evict this reservation. If the watchers are cancelled during the wait, no delivery will release
+        # it.
         self._room = Charge(budget, self._release_room)
-        self._room.wait(max(size, limits.WATCH_RESPONSE_BYTES_MAX), self._admitted)  # more events may arrive meanwhile
+        # Reserve enough for a full-size response, because more events may arrive during the wait.
+        self._room.wait(max(size, limits.WATCH_RESPONSE_BYTES_MAX), self._admitted)
         return False
 
     def _admitted(self, error: KvError | None) -> None:
         if error is not None:
-            self._release_room()  # a watch never fails for lack of memory: its next delivery queues again
+            # A watch never fails for lack of memory. Its next delivery simply waits for memory again.
+            self._release_room()
         self.on_drained()
 
     def _release_room(self) -> None:

@@ -109,7 +109,8 @@ class KeyBucket:
             while start < len(part):
                 stop = bisect_right(ends, ends[start] + LEAF_BYTES - filled) - 1
                 if stop > start or not records:
-                    stop = max(stop, start + 1)  # a large record gets its own leaf
+                    # Take at least one record, so that a record larger than a leaf gets a leaf of its own.
+                    stop = max(stop, start + 1)
                     mains += part_mains[start:stop]
                     subs += part_subs[start:stop] if part_subs else repeat(0, stop - start)
                     records += part[start:stop]
@@ -123,7 +124,8 @@ class KeyBucket:
             yield self._run(mains, subs, records, filled)
 
     def _run(self, mains: list[int], subs: list[int], records: list[bytes], record_bytes: int) -> Run:
-        # A record has at least two bytes of framing, and a tombstone includes a revision that the leaf omits.
+        # The size is an upper bound. Each record has at least two bytes of framing that the leaf omits, and a
+        # tombstone's record also has a revision that the leaf omits.
         size = PAGE_HEADER.size + record_bytes + len(records) * (LEAF_ELEMENT.size + PUT_KEY_BYTES - 2)
         return Run(mains, subs if any(subs) else None, records, size, self._bumped_revisions)
 

@@ -67,7 +67,8 @@ class Authorities:
         def serial() -> int:
             return member_id and serial_in_lineage(member_id, request.member_key)
 
-        name = request.name.encode()[:64].decode(errors="ignore")  # maximum length of a common name
+        # An X.509 common name may have at most 64 bytes.
+        name = request.name.encode()[:64].decode(errors="ignore")
         hosts = member_hosts(request.hosts)
         member = self._members.sign(
             request.member_key.encode(), name, hosts, is_server=True, days=days, serial=serial()

@@ -126,7 +126,7 @@ def main(arguments: Sequence[str]) -> int:
     command = parser()
     options, rest = command.parse_known_args(arguments)
     if options.directory is None and "name" in options and len(rest) == 1 and not rest[0].startswith("-"):
-        # With a flag between DIR and NAME, argparse takes the first word for the name.
+        # If a flag stands between DIR and NAME, argparse takes DIR for the name and leaves NAME unparsed. Correct that.
         options.directory, options.name = Path(options.name), rest.pop()
     if rest:
         command.error(f"unrecognized arguments: {' '.join(rest)}")

@@ -83,7 +83,8 @@ def unit_text(arguments: Sequence[str] = ()) -> str:
         if is_written:
             written.add(path)
     variables = [f"ETCD_{name.upper().replace('-', '_')}={text}" for name, (text, _) in flags.items()]
-    # The "-" prefix lets the node report a missing directory. systemd would only fail with 226/NAMESPACE.
+    # The "-" prefix makes systemd ignore a missing directory, so that the node can report it clearly. Otherwise systemd
+    # would fail with only "226/NAMESPACE".
     writable = [f"-{path}" for path in written if not path.is_relative_to(STATE_DIRECTORY)]
     return UNIT.format(
         program=" ".join(map(_word, command)),
@@ -102,7 +103,8 @@ def _paths(given: Given) -> Iterator[tuple[str, str, bool]]:
             for output in parse_words(text):
                 if output not in LOG_STREAMS and not output.startswith("/dev/"):
                     yield output, where, False
-                    yield str(Path(output).parent), where, True  # rotation replaces the file
+                    # The log's directory must be writable, because log rotation replaces the file.
+                    yield str(Path(output).parent), where, True
         elif name == "auth-token":
             yield from ((word.partition("=")[2], where, False) for word in parse_words(text) if "-key=" in word)
         elif text and name.endswith(("-dir", "-file", "initial-snapshot")):

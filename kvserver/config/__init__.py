@@ -179,7 +179,7 @@ class Config(Options):
             UsageError: The command line cannot be parsed (exit code 2 in etcd).
             ConfigError: A value is invalid, or sources conflict (exit code 1).
         """
-        # Many messages quote a value, so logins are removed here, from all of them.
+        # Many error messages quote a flag's value. Catch them all here, to remove any user name and password from them.
         try:
             values, notices = sources.read(argv, environ)
             config = cls(**values)  # type: ignore[arg-type]

@@ -37,7 +37,8 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
             continue
         others = [formerly[name]] if name in formerly else []
         quoted = [f"{quote}{text}{quote}" for quote in _QUOTES]
-        # The intended path is read last, and so hardly ever, because it may be on a backup volume that hangs.
+        # Check the intended path only if a quoted variant is in use, which is rare. The intended path may be on a
+        # backup volume that hangs.
         if any(_in_use(given, name, other) for other in quoted) and not _in_use(given, name, text):
             others += quoted
         if used := next((other for other in others if _in_use(given, name, other)), None):
@@ -82,5 +83,6 @@ def _in_use(given: Given, name: str, text: str) -> bool:
         if name in ("name", "data-dir"):
             return Path(place, "member").is_dir()
         return Path(place).is_file() or any(Path(place).glob("*"))
-    except OSError:  # an inaccessible path cannot be reused; opening it reports the error later
+    except OSError:
+        # An inaccessible path cannot be in use. If the node needs the path, opening it reports the error later.
         return False

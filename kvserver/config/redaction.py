@@ -8,9 +8,9 @@ from itertools import pairwise
 
 HIDDEN = "<secret>"
 
-# A login follows a URL's scheme, or has the form user:password in an address without a scheme. A password may contain
-# any character, so the login extends to the last @ before the next URL. An @ in a member's name, as in
-# etcd@2=URL, ends no login.
+# This pattern matches credentials: the text between a URL's scheme and an @, or user:password in an address without a
+# scheme. A password may contain any character, so the match extends to the last @ before the next URL. An @ in a
+# member's name, as in etcd@2=URL, does not count.
 _LOGIN = re.compile(r"""(?:(?<=://)(?![/\s])(?:(?!://).)+|[^\s"'=,:/]+:(?!//)(?:(?!://)\S)+)(?=@(?![^\s,:/?]*=))""")
 
 

@@ -19,7 +19,8 @@ _DESCRIPTORS_MAX = 1 << 16
 
 
 def _highest_descriptor() -> int:
-    for directory in ("/proc/self/fd", "/dev/fd"):  # Linux, macOS
+    # Linux lists a process's open descriptors in the first directory, and macOS in the second.
+    for directory in ("/proc/self/fd", "/dev/fd"):
         with suppress(OSError):
             return max(map(int, os.listdir(directory)))
     return _DESCRIPTORS_MAX
@@ -28,14 +29,17 @@ def _highest_descriptor() -> int:
 def _detach() -> None:
     """Leave the client's session, and close the sockets and pipes that it passed on."""
     if sys.platform == "win32":
-        return  # the flags of CreateProcess have done both
+        # On Windows, the flags that the client passed to CreateProcess have already detached this process.
+        return
     os.setsid()
-    # The client has blocked SIGINT. Ignoring it for a moment discards a Ctrl-C that was meant for the client.
+    # The client started this process with SIGINT blocked. Ignoring the signal for a moment discards any pending Ctrl-C
+    # that was meant for the client.
     signal.signal(signal.SIGINT, signal.signal(signal.SIGINT, signal.SIG_IGN))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
     os.umask(0o077)
     os.closerange(3, _highest_descriptor() + 1)
-    with suppress(OSError), open("/proc/self/comm", "w") as name:  # only Linux has it
+    # Set the process name that `ps` shows. Only Linux has this file.
+    with suppress(OSError), open("/proc/self/comm", "w") as name:
         name.write(PROCESS_NAME)
     # As a child of init, the server is out of reach of the client's wait() and of tools that kill its process tree.
     if os.fork():
@@ -57,4 +61,5 @@ def main() -> int:
 
 if __name__ == "__main__":
     code = main()
-    os._exit(code)  # the next server waits for this one's lock, so skip the interpreter's shutdown
+    # Skip the interpreter's shutdown, because the next server may be waiting for this process to release its lock.
+    os._exit(code)

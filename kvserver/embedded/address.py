@@ -78,7 +78,8 @@ class Address:
     def withdraw(self) -> None:
         """Make new clients wait for the next server."""
         if not self.is_published:
-            return  # the path may be another server's by now
+            # The address file is not this server's, and another server may have written it by now.
+            return
         # Windows cannot delete a file that a client is reading. That client's connection then fails, and it retries.
         with suppress(FileNotFoundError, PermissionError):
             os.unlink(self._files.address)

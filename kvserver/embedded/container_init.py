@@ -23,7 +23,8 @@ def is_awaited_by_init(users_lock: str) -> bool:
             return False
         is_user = any(is_at(descriptor.stat(), users_lock) for descriptor in (_INIT / "fd").iterdir())
         return is_user and _children_of_init() == [os.getpid()]
-    except OSError:  # not Linux, another user's process, or something has just ended: the next poll looks again
+    except OSError:
+        # This is not Linux, PID 1 belongs to another user, or a process has just exited. The next poll checks again.
         return False
 
 

@@ -137,7 +137,8 @@ class FileGuard:
 
     def closed(self, file: _GuardedFile, known: _Known) -> None:
         """Expect no further change to a file that was open for writing."""
-        with self._mutex, suppress(FileNotFoundError, NotADirectoryError):  # the next check reports that
+        # A missing file is ignored here, because the next check reports it.
+        with self._mutex, suppress(FileNotFoundError, NotADirectoryError):
             self._writable.discard(file)
             status = os.stat(known.path)
             if os.path.samestat(status, known.status):
@@ -191,7 +192,8 @@ class FileGuard:
         self.check()
         with self._mutex:
             self._known.pop(path, None)
-        self._fs.unlink(path)  # slow for a large file, so the WAL must not wait for it
+        # Unlink outside the mutex. Deleting a large file is slow, and WAL writes must not wait for it.
+        self._fs.unlink(path)
 
     def fsync_dir(self, path: str) -> None:
         """See ``FileSystem``."""
@@ -244,7 +246,8 @@ class _GuardedFile:
     def _check_after_sync(self) -> None:
         last = self._last
         if not self._has(self._previous):
-            # The copy arrived between the check and the write. A frame beyond its end would make it look corrupt.
+            # Another process overwrote the file with a copy between the last check and the write. Zero the frame just
+            # written, because a frame beyond the copy's end would make the copy look corrupt.
             if last is not None and self._has(last):
                 write_all(self._file, bytes(last.end - last.start), last.start)
                 self._file.fdatasync()
@@ -281,7 +284,8 @@ class _GuardedFile:
             try:
                 resize(size)
             finally:
-                self._size = self._file.size()  # on a full disk, it may have grown only in part
+                # Read the actual size, because on a full disk the file may have grown only in part.
+                self._size = self._file.size()
 
     def pread(self, size: int, offset: int) -> bytes:
         return self._file.pread(size, offset)
@@ -317,7 +321,8 @@ def wait_until_quiet(directory: str) -> None:
         time.sleep(limits.EMBEDDED_QUIET_SECONDS - age)
         before = changed_at
         changed_at = _last_change(directory)
-        if changed_at == before:  # also if the clock was set back
+        # Stop if nothing changed during the sleep. Comparing the timestamps works even if the clock was set back.
+        if changed_at == before:
             return
 
 

@@ -145,7 +145,8 @@ class LeaseDeadlines:
         self._offset = _wall_clock_offset()
         self._lines = 0
         if self._file is not None:
-            self._file.close()  # Windows cannot replace an open file
+            # Close the file first, because Windows cannot replace an open file.
+            self._file.close()
             self._file = None
         temporary = f"{self._path}.new"
         try:

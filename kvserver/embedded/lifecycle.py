@@ -76,7 +76,8 @@ class EmbeddedServer:
             auto_compaction_retention=limits.EMBEDDED_HISTORY,
         )
         async with Server(config, fs=self._guard, standalone=True, credential=self._address.credential) as server:
-            # The paths are relative, because the absolute ones may lead to another store after a move.
+            # Use paths relative to the working directory. If the store's directory is moved, the absolute paths may
+            # lead to another store.
             _mark_created(Path(os.path.basename(self._files.created)))
             engine = server.engine
             deadlines = LeaseDeadlines(engine.machine.lessor, engine.raft.term, os.path.basename(self._files.deadlines))
@@ -124,7 +125,8 @@ class EmbeddedServer:
                 used_at = time.monotonic()
                 continue
             with lock:
-                # Each user touches the file, so that one that comes and goes between two polls counts too.
+                # Each client process touches the lock file, so a client that comes and goes between two polls is
+                # noticed too.
                 arrival = os.fstat(lock.fileno()).st_mtime_ns
                 if arrival != last_arrival:
                     last_arrival = arrival
@@ -146,7 +148,8 @@ def _mark_created(marker: Path) -> None:
 def _ignore_in_git() -> None:
     """Hide the store's two folders from git. The directory above them may also have a project's files."""
     for folder in (Path(), Path(os.pardir, "member")):
-        with suppress(OSError), open(folder / ".gitignore", "xb") as file:  # it exists, or the disk is full
+        # Ignore an error: the file may already exist, or the disk may be full.
+        with suppress(OSError), open(folder / ".gitignore", "xb") as file:
             file.write(b"*\n")
 
 
@@ -171,7 +174,9 @@ def _wait_for_directory(files: EmbeddedFiles) -> ExitStack:
     while (lock := try_lock_directory(files.data_dir)) is None and time.monotonic() < give_up_at:
         time.sleep(_PREDECESSOR_POLL_SECONDS)
     if os.path.isdir(files.member) and (member := try_lock_directory(files.member)) is not None:
-        member.close()  # no ordinary kvserver is the one that writes there
+        # The lock was free, so no regular kvserver is running there. Any writer is another process, such as a copy, so
+        # wait until it has finished.
+        member.close()
         wait_until_quiet(files.member)
     return lock or ExitStack()
 
@@ -189,7 +194,9 @@ def run(files: EmbeddedFiles) -> int:
         os.chdir(files.folder)
         output.open_log()
         set_up_logging(log_format="console")
-        logging.getLogger("kvserver.web.server").setLevel(logging.WARNING)  # it calls any address without TLS insecure
+        # Silence this logger's notices, because they describe every address without TLS as insecure, even this private
+        # one.
+        logging.getLogger("kvserver.web.server").setLevel(logging.WARNING)
         faulthandler.enable()
         log.info(
             "starting an embedded server",

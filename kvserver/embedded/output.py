@@ -17,7 +17,8 @@ class Output:
     def __init__(self, files: EmbeddedFiles) -> None:
         self._files = files
         self._pipe: int | None = os.dup(1)
-        with suppress(OSError):  # the client may have exited
+        # Ignore a broken pipe, because the client that started this server may have exited.
+        with suppress(OSError):
             os.write(self._pipe, REPORT_MARK)
 
     def open_log(self) -> None:
@@ -26,7 +27,8 @@ class Output:
             os.dup2(log.fileno(), 1)
             os.dup2(log.fileno(), 2)
         assert isinstance(sys.stderr, TextIOWrapper)
-        sys.stderr.reconfigure(encoding="utf-8", errors="backslashreplace")  # whatever the client's locale
+        # Write the log in UTF-8, regardless of the locale that was inherited from the client.
+        sys.stderr.reconfigure(encoding="utf-8", errors="backslashreplace")
         self.rotate_log()
 
     def rotate_log(self) -> None:
@@ -50,7 +52,9 @@ class Output:
         if self._pipe is None:
             return
         data = cause.encode(errors="backslashreplace")
-        with suppress(OSError), open(self._files.failure, "wb") as failure:  # the cause may be a full disk
+        # Writing the file can fail too, for example if the start failed because the disk is full.
+        with suppress(OSError), open(self._files.failure, "wb") as failure:
             failure.write(data)
-        with suppress(OSError):  # the client may have exited
+        # Ignore a broken pipe, because the client that started this server may have exited.
+        with suppress(OSError):
             os.write(self._pipe, data)

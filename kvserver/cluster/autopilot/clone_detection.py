@@ -48,9 +48,11 @@ async def _find_twins(given: Config, own_urls: Sequence[str], member_id: int, pr
     try:
         token = JoinToken.read(given.token_file)
     except ConfigError as error:
-        log.debug("cannot check for clones: %s", error)  # ``cert_renewer`` logs the warning
+        # Log only at debug level, because `cert_renewer` already warns about an unreadable token file.
+        log.debug("cannot check for clones: %s", error)
         return []
     answers, _ = await query_statuses(sorted({*own_urls, *await addresses.join_urls(given)}), token)
-    # A machine without a status has not yet replaced the ID from its disk image.
+    # Ignore machines that report no status ("standing") yet. Such a machine may still replace the ID that came with its
+    # disk image.
     same = {url: answer for url, answer in answers.items() if answer["standing"] and answer["id"] == member_id}
     return [url for url, answer in same.items() if answer.get("process") != process_id]

@@ -157,7 +157,8 @@ class HealingPolicy:
 
     def observe(self, membership: Membership, now: float) -> None:
         """Record the cluster's current state. Call it on every member, several times per ``lapse_seconds``."""
-        if self._clock is not None:  # time during which this process was stalled does not count as silence
+        # Cap each step of the clock, so that a stall of this process does not make the other members look silent.
+        if self._clock is not None:
             self._now += min(now - self._clock, self._times.lapse_seconds / 2)
         self._clock = now
         self._membership = membership
@@ -240,7 +241,8 @@ class HealingPolicy:
         oldest = self._now - 2 * times.takeover_seconds
         self._asking_since = {one: since for one, since in self._asking_since.items() if since > oldest}
         asking_seconds = self._now - self._asking_since.setdefault(applicant.id, self._now)
-        # Only a response well after the first request is certain not to come from the machine's previous incarnation.
+        # The applicant may be the existing member, restarted with an empty disk. They are certainly two machines only
+        # if the member has responded well after the applicant's first request.
         if self.detector.healthy_seconds(rival.member_id) and asking_seconds - silent_seconds > times.lapse_seconds:
             raise KvError(
                 f"kvserver: {applicant} cannot join, since the member {rival.name} runs at "
@@ -289,10 +291,13 @@ class HealingPolicy:
         if len(self._voters) <= size:
             return SettingsDecision({SHRINKING: None}, {SIZE: str(size)})
         is_present = self.detector.is_present
-        # Remove the last by name (m10 after m9), because those are the pods that a StatefulSet stops.
+        # Remove absent voters first, and then the last by name (m10 sorts after m9), because a Kubernetes StatefulSet
+        # that is scaled down stops its highest-numbered pods.
         ordered = sorted(self._voters, key=lambda one: (not is_present(one.member_id), len(one.name), one.name))
         if self._raft.id not in [voter.member_id for voter in ordered[:size]]:
-            return self._hand_over(ordered[:size])  # first, since the new leader restarts its timers
+            # This leader is among the voters to remove. Transfer the leadership before removing any of them, because a
+            # new leader restarts the autopilot's timers.
+            return self._hand_over(ordered[:size])
         leaving = ordered[-1]
         if not self._can_remove(leaving):
             return None
@@ -303,7 +308,8 @@ class HealingPolicy:
         target = next(filter(self._is_healthy, staying), None)
         if target is None or self._now < self._next_handover:
             return None
-        self._next_handover = self._now + self._times.healthy_seconds  # writes wait during each attempt
+        # Space out the attempts, because writes are blocked during each leadership transfer.
+        self._next_handover = self._now + self._times.healthy_seconds
         return HandoverDecision(target.member_id, f"handed leadership to {_named(target)}, which stays a voter")
 
     def _promote(self) -> MemberDecision | None:
@@ -313,7 +319,8 @@ class HealingPolicy:
         if not ready:
             return None
         has_vacancy = count % 2 == 0
-        # Growing passes through an even number of voters, which needs a larger quorum and tolerates no more failures.
+        # Add voters only while all current ones are healthy. Growing passes through an even number of voters, which
+        # needs a larger quorum but tolerates no more failures.
         can_grow = grows and self._count_healthy(self._voters) == count
         if not (has_vacancy or can_grow):
             return None

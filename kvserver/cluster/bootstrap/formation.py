@@ -275,15 +275,18 @@ class Formation:
         if any(map(self._yields_to, twins)):
             return RenewId()
         served = {member_id for one in started.values() for member_id in one.served}
-        if own.id in served:  # this disk lacks the log that the member had
+        # A member with this ID has already served clients, but this machine lacks its log and so must not use the ID.
+        if own.id in served:
             return RenewId()
-        if started and not isinstance(self._follow(started), Bootstrap):  # the ID is of no use in that cluster
+        # A cluster has started without this ID among its founders, so this machine needs a new ID to join it.
+        if started and not isinstance(self._follow(started), Bootstrap):
             return RenewId()
         listed = {one.machine for address in addresses if (one := answers.get(address))}
         is_complete = all(map(answers.get, addresses)) and len(listed) >= self._size and own in listed
         if is_complete and not twins:
             return RenewId() if self._has_proposed_to_none_of(listed) else None
-        if served and not twins:  # the cluster has formed without this founder, so it can join as a new member
+        # The cluster is already serving clients without this founder, so the machine can join it as a new member.
+        if served and not twins:
             return RenewId()
         return Wait(
             f"{own} has moved since it promised a cluster, or is a clone; it continues when --join lists it and all "

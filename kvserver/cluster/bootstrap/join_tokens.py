@@ -116,7 +116,8 @@ class JoinToken:
         return _xor(self._key(b"client key"), _mac(self.verifier().stored_key, b"caller" + transcript))
 
     def _key(self, purpose: bytes) -> bytes:
-        return _mac(self.text().encode(), purpose)  # keyed by the whole token, so the date cannot be altered
+        # The key is derived from the whole token, so a token with an altered creation time is not valid.
+        return _mac(self.text().encode(), purpose)
 
 
 def _mac(key: bytes, message: bytes) -> bytes:
