@@ -30,7 +30,8 @@ class Columns:
             column: list[int] = getattr(self._numbers, field)[:]
             if len(column) == len(self._records):
                 return column
-            # A zero is not encoded, so a column lacks it. Only a complete or an empty column gives the positions.
+            # Protobuf omits fields that are zero, so the column can have fewer values than there are records. If it is
+            # empty, all values are zero. If it is partly filled, the records must be decoded one by one.
             if not column:
                 return [0] * len(self._records)
         return list(map(attrgetter(field), decode_all(self._records, needs_values=False)))

@@ -54,7 +54,8 @@ class CompactionJob:
             if self._running is None:
                 target = store.oldest_pin(store.compact_revision)
                 if target <= self.done_revision:
-                    yield  # pinned; retry
+                    # A reader has pinned the revisions that would be removed next. Check again in the next step.
+                    yield
                     continue
                 self._running = self._remove_below(target)
             try:
@@ -66,18 +67,22 @@ class CompactionJob:
     def _remove_below(self, revision: int) -> Generator[None, None, None]:
         store = self._store
         log = store._log
-        # The tail may contain revisions up to the target. Sealing it makes them replaceable.
+        # The log's open tail chunk may contain revisions up to the target. Seal it, because only sealed chunks can be
+        # rewritten.
         log.seal()
-        # key -> 2 * (history position of the last version seen), plus 1 if that version is a removed tombstone
+        # For each key, this holds twice the position in its history of the last version visited, plus 1 if that version
+        # is a removed tombstone.
         places: dict[bytes, int] = {}
         dead: list[tuple[int, bytes]] = []
         released: list[bytes] = []
         seen = 0
-        # Revisit the previous target revision, whose tombstones were left for this compaction.
+        # Start at the previous compaction's target revision, because that compaction left the revision's tombstones in
+        # place.
         for main, entry in log.items(max(0, self.done_revision), revision + 1):
             if isinstance(entry, tuple):
                 yield from self._visit_txn(entry, main, revision, places, dead, released)
-                seen += 1 + (len(entry) - 1) % SLICE_RECORDS  # since the last yield
+                # `_visit_txn` yields after each full slice, so count only the records since its last yield.
+                seen += 1 + (len(entry) - 1) % SLICE_RECORDS
             else:
                 if self._visit(entry, main, revision, places, dead, (), 0):
                     dead.append((main, entry))
@@ -88,7 +93,8 @@ class CompactionJob:
                 if len(places) >= TRIM_BATCH_KEYS:
                     yield from log.remove_slices(dead)
                     yield from self._trim_all(places, revision)
-                    places = {}  # an emptied dict keeps its capacity
+                    # Create a new dict, because one that was emptied item by item keeps its memory.
+                    places = {}
                 seen = 0
                 yield
         yield from log.remove_slices(dead)
@@ -180,12 +186,15 @@ class CompactionJob:
         store = self._store
         key = key_of(record)
         history = store._history.get(key)
+        # A key without a history has only this version, so nothing is obsolete.
         if history is None:
-            return False  # the key's only version
+            return False
         revisions = members(history)
         last = places.get(key)
         if last is None:
-            last = -2 if revisions[0] == main else 0  # the history starts with this version or the previous one
+            # This is the first visit to the key. Its history starts either with this version or with the one before, so
+            # `place` becomes 0 or 1.
+            last = -2 if revisions[0] == main else 0
         place = (last >> 1) + 1
         if place > 0:
             previous_main = revisions[place - 1]
@@ -217,7 +226,8 @@ class CompactionJob:
         store = self._store
         history = store._history[key]
         while place and members(history)[place - 1] == target:
-            place -= 1  # the target revision stays intact
+            # Keep the versions written at the target revision, because a watcher can still start there.
+            place -= 1
         left = without_first(history, place)
         if left is None:
             del store._history[key]

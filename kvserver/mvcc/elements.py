@@ -75,7 +75,7 @@ def records_of(key_sizes: Sequence[int], value_sizes: Sequence[int], data: bytes
         ValueError: The elements are not in etcd's format.
     """
     count = len(value_sizes)
-    # Avoid ``struct.unpack``, which would cache the formats.
+    # Use a temporary Struct, because `struct.unpack` would keep each of these large formats in its cache.
     items = struct.Struct("".join([">", *_formats(key_sizes, value_sizes)])).unpack(data)
     mains, subs = array("q", items[::4]), items[2::4]
     has_subs = any(subs)

@@ -130,7 +130,8 @@ class EventEncoder:
                 yield None
             some = records[start : start + FEW_RECORDS]
             if variant:
-                unwanted = (variant & NO_PUT, variant & NO_DELETE)  # puts, deletes
+                # This pair is indexed by `is_tombstone`: the first item is for puts, and the second for deletes.
+                unwanted = (variant & NO_PUT, variant & NO_DELETE)
                 some = [record for record in some if not unwanted[is_tombstone(record)]]
             piece = b"".join(map(event, some))
             budget.left -= len(some) // 2 + (len(piece) >> COPIED_SHIFT)
@@ -144,7 +145,8 @@ class EventEncoder:
         self, revisions: list[int], records: list[bytes], variant: int
     ) -> Generator[EventBatch | None, None, None]:
         budget = self._budget
-        wanted = (not variant & NO_PUT, not variant & NO_DELETE)  # puts, deletes
+        # The first item says whether puts are wanted, and the second whether deletes are.
+        wanted = (not variant & NO_PUT, not variant & NO_DELETE)
         numbers: list[int] = []
         events: list[bytes] = []
         size = 0

@@ -45,7 +45,8 @@ def hash_slices(store: Versions, revision: int) -> Generator[None, None, tuple[i
     if revision > store.revision:
         raise errors.FutureRevisionError
     if revision < 0:
-        return extend(0, b"key"), compacted, revision  # no records at or below it
+        # No record has a negative revision, so the hash covers only the name of etcd's bucket, "key".
+        return extend(0, b"key"), compacted, revision
     if revision == 0:
         revision = store.revision
     pins = (store.pin(revision), store.pin(max(compacted, 0)))

@@ -79,7 +79,8 @@ class RangeCursor:
     def _chunk(self) -> Generator[None, None, bytes]:
         if self._count_only:
             return (yield from self._last([]))
-        parts: list[bytes] = []  # joined per slice: one large join would block the event loop
+        # Each slice of records is joined separately, because one large join would block the event loop.
+        parts: list[bytes] = []
         sent = self._sent
         room = self._chunk_bytes
         keys_max = self._left if self._sent else FIRST_KEYS if self._left < 0 else min(FIRST_KEYS, self._left)

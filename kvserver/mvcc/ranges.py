@@ -17,7 +17,7 @@ from kvserver.mvcc.columns import Columns
 from kvserver.mvcc.records import without_values
 from kvserver.proto.rpc_pb2 import RangeRequest
 
-# Bound once, because looking up an attribute of a protobuf class is slow.
+# These constants are bound once, because looking up an attribute of a protobuf class is slow.
 _DESCEND = RangeRequest.DESCEND
 _KEY = RangeRequest.KEY
 
@@ -133,7 +133,8 @@ class RangeBuilder:
         if not places:
             return
         values = columns.of(field)
-        if options.limit == 1:  # the holder of a lock, or a waiter's predecessor
+        # A limit of 1 needs no sort. Locks use such reads to find the holder, or a waiter's predecessor.
+        if options.limit == 1:
             best = max if self._descending else min
             kept = [best(places, key=values.__getitem__)]
         else:

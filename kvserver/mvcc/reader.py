@@ -143,7 +143,9 @@ class RangeReader:
             keys = take(store._order, start, end, size)
             if others := take(changes.existed if caught_up else store._deleted, start, end, size):
                 keys = sorted(dict.fromkeys(keys + others), reverse=backwards)[:size]
-            if caught_up and not changes.keys:  # hot path: the 1,000-key range benchmark
+            # Fast path: no key has changed since the revision being read, so the current records can be returned
+            # directly.
+            if caught_up and not changes.keys:
                 yield list(map(store._live.__getitem__, keys))
             elif caught_up:
                 live = store._live

@@ -42,7 +42,8 @@ KEY_OFFSET_MAX = 12
 LARGE_RECORD_BYTES = 4096
 """From about this size, skipping a record's value in Python is faster than letting protobuf copy it."""
 
-# The tags of create_revision, mod_revision and version, each with its varint, up to the tag of the value.
+# This matches a record's create_revision, mod_revision and version fields (each a protobuf tag and a varint), up to the
+# tag of its value.
 _NUMBERS_BEFORE_VALUE = re.compile(rb"(?:[\x10\x18\x20][\x80-\xff]*[\x00-\x7f]){0,3}(?=\x2a)")
 
 
@@ -186,7 +187,8 @@ def first_version(key: bytes, value: bytes, lease: int, revision: int) -> bytes:
         fields += (b"\x2a", varint(len(value)), value)
     if lease:
         fields.append(_lease_field(lease))
-    return b"".join(fields)  # twice as fast as formatting
+    # Joining the parts is twice as fast as formatting them with %.
+    return b"".join(fields)
 
 
 @lru_cache(maxsize=1024)

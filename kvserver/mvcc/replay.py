@@ -44,7 +44,8 @@ def replay_puts(store: Store, requests: Iterable[bytes], put: Callable[[bytes], 
     """
     live, histories, log = store._live, store._history, store._log
     created: list[bytes] = []
-    upper = b""  # the revision's varint after its first byte, which rarely changes between revisions
+    # This caches all bytes of the revision's varint except the first. They rarely change from one revision to the next.
+    upper = b""
     for request in requests:
         key_end = 2 + request[1] if request[:1] == b"\x0a" and 0 < request[1] < 0x80 else 0
         start = _value_start(request, key_end) if key_end else 0

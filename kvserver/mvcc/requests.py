@@ -105,7 +105,8 @@ def batches(records: list[bytes]) -> Iterator[list[bytes]]:
     while records:
         some = records[: -SLICE_RECORDS - 1 : -1]
         del records[-SLICE_RECORDS:]
-        if sum(map(len, some)) <= RESPONSE_PART_BYTES:  # the common case
+        # Usually the whole slice fits into one part of the response.
+        if sum(map(len, some)) <= RESPONSE_PART_BYTES:
             yield some
             continue
         ends = list(accumulate(map(len, some)))

@@ -104,7 +104,9 @@ def _chunks(header: bytes, chunks: deque[Chunk], revision: int) -> Iterator[byte
                 for sub, record in enumerate(entry):
                     if record is not None:
                         needed = _BLOCK.size + size + len(record) + _NUMBERS_BYTES * (len(records) + 1)
-                        if needed > CHUNK_BYTES_MAX and records:  # a transaction may delete millions of keys
+                        # A block may end in the middle of a transaction, because one transaction can delete millions of
+                        # keys.
+                        if needed > CHUNK_BYTES_MAX and records:
                             yield block()
                             blocks += 1
                             size = 0
@@ -245,7 +247,7 @@ def _read_block(chunk: bytes, count: int, flags: int) -> Records:
     size = sum(lengths)
     if start + size != len(chunk):
         raise SnapshotFormatError(f"a block has {len(chunk)} bytes, but its record lengths imply {start + size}")
-    # Avoid ``struct.unpack``, which would cache the formats.
+    # Use a temporary Struct, because `struct.unpack` would keep each of these large formats in its cache.
     records = struct.Struct("".join(map(_RECORD_FORMATS.__getitem__, lengths))).unpack_from(chunk, start)
     return Records(mains, subs, records)
 

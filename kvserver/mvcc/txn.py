@@ -16,7 +16,7 @@ from kvserver.limits import APPLY_KEYS_AT_ONCE, TXN_BYTES_AT_ONCE, TXN_OPERATION
 from kvserver.mvcc.requests import check_delete_range, check_put, check_range, has_known_sort
 from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
-# Bound once, because looking up a method of a protobuf message is slow.
+# These methods are bound once, because looking up a method of a protobuf message is slow.
 _parse_request = TxnRequest.FromString
 _which_oneof = RequestOp.WhichOneof
 _byte_size = RequestOp.ByteSize
@@ -87,7 +87,8 @@ class Txn:
         left = operations_max - (count if count > longest else longest)
         summary = summary or Summary()
         self.summary = summary
-        summary.room -= count + successes + failures + 2  # unpacking the txn itself counts, too
+        # Besides its compares and operations, the txn itself is charged as 2 for the cost of unpacking it.
+        summary.room -= count + successes + failures + 2
         if summary.room < 0:
             raise _NoRoomError
         ranges = len(summary.ranges)
@@ -145,7 +146,8 @@ class Txn:
 
         Joining a wait queue reads and compares the whole queue, which costs many times more than the put.
         """
-        assert self.summary.is_plain  # otherwise a read may make the txn fail
+        # Reads may be dropped only from a plain txn. In any other, a read could make the whole txn fail.
+        assert self.summary.is_plain
         self.summary.ranges = self._keep_writes()
         self.has_ranges = bool(self.summary.ranges)
 
@@ -237,7 +239,8 @@ class Txn:
             if not _is_nested(operation) or _byte_size(operation) <= _SMALL_TXN_BYTES:
                 requests += self._requests([operation], sys.maxsize)
             else:
-                yield  # measuring a large txn takes a step
+                # Computing the size of a large nested txn is slow, so end the current step here.
+                yield
                 requests.append(nested := (yield from Txn.slices(operation.request_txn, self.summary)))
                 self.length += nested.length
                 self.is_nested = True
@@ -280,7 +283,8 @@ def is_long(request: TxnRequest, size: int) -> bool:
             operations += len(txn.compare) + len(txn.success) + len(txn.failure)
             if operations > APPLY_KEYS_AT_ONCE:
                 return True
-            operations += 2  # unpacking the txn itself
+            # The txn itself is charged as 2 operations, for the cost of unpacking it.
+            operations += 2
         level = [each.request_txn for txn in level for each in txn.success[:] + txn.failure[:] if _is_nested(each)]
     return False
 
@@ -377,7 +381,8 @@ class _Intervals:
         return False
 
     def update(self, other: _Intervals) -> None:
-        if other._starts:  # most branches delete nothing
+        # Skip the loop's setup in the usual case of a branch that deletes nothing.
+        if other._starts:
             for start, end in zip(other._starts, other._ends, strict=True):
                 self.add(start, end)
 
@@ -405,7 +410,8 @@ def _written(operations: list[Operation]) -> tuple[set[bytes], _Intervals]:
     puts: set[bytes] = set()
     for txn in nested:
         their_puts, their_deletes = _written(txn.success)
-        if txn.failure:  # one key on both branches is fine: only one of them runs
+        # Both branches may write the same key, because only one of them runs.
+        if txn.failure:
             failure_puts, failure_deletes = _written(txn.failure)
             their_puts |= failure_puts
             their_deletes.update(failure_deletes)

@@ -41,7 +41,7 @@ from kvserver.proto.conventions import EVERY_KEY, VARINT_BYTES_MAX, varint
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
-# -- the path ---------------------------------------------------------------------------------------------------------
+# -- choosing the branches --------------------------------------------------------------------------------------------
 
 
 def _evaluate(store: Store, txn: Txn, revision: int, outcomes: list[bool], path: list[Operation]) -> None:
@@ -157,7 +157,8 @@ def compare_holds(store: Store, compare: Compare, revision: int) -> bool:
 
 def _holds_of(compare: Compare, records: Sequence[bytes]) -> bool:
     """Evaluate a compare for all keys of a range. An empty range counts as one missing key."""
-    # The first key often decides: a lock asks whether any key of its queue has a lease.
+    # Test the first key alone, because it often settles the result, as when a lock asks whether any key in its queue
+    # has a lease.
     if not _compare(compare, decode(records[0]) if records else None):
         return False
     if len(records) <= 1:
@@ -165,15 +166,18 @@ def _holds_of(compare: Compare, records: Sequence[bytes]) -> bool:
     holds = _RESULTS.get(compare.result)
     field = _FIELDS.get(compare.target)
     if holds is None or field is None:
-        return True  # the result does not depend on the key
+        # With an unknown operator or target, the result is the same for every key, and the first key has passed.
+        return True
     return all(map(holds, Columns(records).of(field), repeat(getattr(compare, field))))
 
 
 def _compare(compare: Compare, current: KeyValue | None) -> bool:
     """Evaluate a compare for one key. All numbers of a missing key are 0."""
     target = compare.target
+    # Any comparison with the value of a missing key fails. In protobuf, a missing value could not be distinguished from
+    # an empty one.
     if current is None and target == _VALUE:
-        return False  # a missing value is indistinguishable from an empty one
+        return False
     holds = _RESULTS.get(compare.result)
     if holds is None:
         return True
@@ -234,7 +238,8 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
     """
     parts: list[bytes] = []
     put_response = _put_response(revision + 1)
-    deleting: dict[bytes, None] = {}  # consecutive deletes of existing keys, which are cheaper together
+    # This collects consecutive deletes of existing keys, because deleting them together is cheaper.
+    deleting: dict[bytes, None] = {}
     for request in requests:
         if type(request) is DeleteRangeRequest and not (request.range_end or request.prev_kv):
             key = request.key
@@ -269,7 +274,8 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
             assert type(request) is RangeRequest
             current = revision + 1 if store.txn_changes else revision
             key = request.key
-            if _byte_size(request) == 2 + len(key):  # no other field is set
+            # Fast path: the request's size shows that no field but the key is set.
+            if _byte_size(request) == 2 + len(key):
                 record = store.get(key) if current >= store.revision else store.get_at(key, current)
                 response = [_header(current)] if record is None else [_header(current), record, _COUNT_ONE]
             else:
@@ -344,11 +350,13 @@ def touches_more(store: Store, txn: Txn, limit: int) -> bool:
 def touched_keys(store: Store, txn: Txn, limit: int) -> int:
     """Cheaply estimate the number of keys in a txn's ranges. Counting stops above ``limit``."""
     if txn.length > limit:
-        return txn.length  # estimating thousands of ranges would itself be slow
+        # Return early, because estimating thousands of ranges would itself be slow.
+        return txn.length
     keys = 0
     for request in txn.summary.ranges:
         size = store.estimate(request.key, request.range_end)
-        # Unpacking the options costs more than the estimate, and without a revision they can only lower it.
+        # Unpacking a range's options costs more than the estimate. Skip that for an empty range at the current
+        # revision, because the options could only lower its estimate.
         if type(request) is RangeRequest and (size or request.revision):
             size = store.estimate(request.key, request.range_end, options_of(request))
         keys += size
@@ -412,7 +420,7 @@ def _batches(txn: Txn, succeeded: bool) -> Iterator[list[Operation] | _Large]:
     batch: list[Operation] = []
     length = 0
     for request in requests:
-        # What may touch many keys is yielded alone, so that it can be sliced.
+        # An operation that may touch many keys gets a batch of its own, so that it can be run in slices.
         if (type(request) is Txn and (request.has_ranges or request.length > BATCH_OPERATIONS)) or (
             (type(request) is RangeRequest or type(request) is DeleteRangeRequest) and request.range_end
         ):
@@ -498,7 +506,7 @@ def _run_slices(
                 charge(sum(map(len, responses)))
         else:
             responses = yield from _run_large(store, some, outcomes, revision, charge)
-        # Many small parts are slow to send.
+        # Join small responses, because sending many small parts is slow.
         whole = join_if_small(responses)
         parts += [whole] if isinstance(whole, bytes) else whole
     return parts

@@ -62,7 +62,9 @@ class _Pruner:
             if compare.range_end:
                 may_have_effect = may_have_effect or self._may_have_effect(request)
                 if not may_have_effect:
-                    return  # Joining a wait queue compares the whole queue, only to choose what to read.
+                    # Skip a txn that has no effect, because its range compare can be costly. For example, joining a
+                    # lock's wait queue compares the whole queue, only to choose what to read.
+                    return
                 keys = store.estimate(compare.key, compare.range_end)
                 self.keys += keys
                 self._spend(keys)

@@ -59,7 +59,7 @@ class Versions:
         self._deleted = OrderedKeys()
         self._log = RevisionLog(2)
         self._open: list[bytes] | None = None  # records of the open txn, not yet in the log
-        self._suspended: list[bytes] | None = None  # those records while the txn is suspended between steps
+        self._suspended: list[bytes] | None = None  # the open txn's records while it is suspended between steps
         self._leased = False  # whether any key may be attached to a lease
         self._pins: dict[int, int] = {}
         self._next_pin = 0

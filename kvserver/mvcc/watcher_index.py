@@ -43,9 +43,11 @@ class Group(Generic[WatcherT]):
     def __init__(self, start: bytes, end: bytes | None) -> None:
         self.start = start
         self.end = end
-        # By variant; the inner dicts are ordered sets.
+        # The watchers are grouped by variant, which encodes their event filters and options. The inner dicts are
+        # ordered sets.
         self.watchers: dict[int, dict[WatcherT, None]] = {}
-        # Records pending delivery. Two parallel lists, because many tuples would burden the garbage collector.
+        # These are the records awaiting delivery, and their revisions. They are two parallel lists, because many tuples
+        # would burden the garbage collector.
         self.records: list[bytes] = []
         self.revisions: list[int] = []
 
@@ -158,7 +160,7 @@ class RangeIndex(Generic[WatcherT]):
         if found is not None:
             return found
         found = self._open_groups[: bisect_right(self._open_starts, key)]
-        # Above every range that starts at ``key``, below every later start.
+        # This bound sorts after every range that starts at or before `key`, and before every range that starts later.
         bound = (key + b"\0", b"")
         last = bisect_left(self._firsts, bound)
         for block in [block for block in self._blocks[:last] if block.largest_end > key]:

@@ -83,11 +83,13 @@ class Incoming:
 
     def _respond(self, number: int, call_kind: int, result: Result) -> None:
         connection = self._connection
+        # If the connection has closed, the peer has already abandoned the request.
         if not connection.is_open:
-            return  # the peer has already abandoned the request
+            return
         if isinstance(result, KvError):
             connection.post(codec.encode_response(number, result))
-        elif call_kind == leader_calls.PROPOSE:  # the follower learns the outcome from the log
+        elif call_kind == leader_calls.PROPOSE:
+            # The response to a proposal is not urgent, because the follower learns the outcome from the log.
             connection.post_later(codec.encode_response(number, whole(result)))
         else:
             connection.post(codec.encode_response(number, whole(result)))

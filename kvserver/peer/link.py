@@ -41,7 +41,8 @@ class Link:
         number = next(self._numbers)
         self._calls[number] = done
         self.connection.post(codec.encode_request(number, kind, payload))
-        if kind == leader_calls.PROPOSE:  # the engine has already batched the writes of this loop iteration
+        # Send proposals immediately, because the engine has already batched the writes of this event loop iteration.
+        if kind == leader_calls.PROPOSE:
             self.connection.flush()
 
     def ping(self, now: float) -> None:
@@ -52,7 +53,8 @@ class Link:
         moved = connection.is_backed_up and connection.bytes_sent != self._backed_up_at
         self._backed_up_at = connection.bytes_sent
         if moved:
-            self._unanswered_pings = 0  # the peer is slow but reading: pings are queued behind other data
+            # The peer is slow but still reading. The pings are queued behind other data, so they do not count as lost.
+            self._unanswered_pings = 0
         elif self._unanswered_pings >= limits.PEER_PINGS_LOST_MAX:
             connection.close(f"no response to {self._unanswered_pings} pings")
             return

@@ -142,7 +142,7 @@ class Network:
             is_removed: returns whether a member was removed from the cluster.
             on_removed: called when a peer reports that this member was removed.
         """
-        # Not from the injected generator, because two processes may use the same seed.
+        # The process ID does not come from the injected random generator, because two processes may use the same seed.
         self._identity = identity = identity._replace(process_id=secrets.token_hex(8))
         self._receiver = receiver
         self._is_removed = is_removed
@@ -183,7 +183,8 @@ class Network:
         self._named = dict(peers)
         for (member_id, _), incoming in list(self._incoming.items()):
             if self._is_removed(member_id):
-                incoming.close("removed from the cluster")  # it redials and gets 410 Gone
+                # The removed member will redial, and the 410 Gone response then tells it that it was removed.
+                incoming.close("removed from the cluster")
         if self._identity is not None:
             self._connect()
 
@@ -192,7 +193,8 @@ class Network:
         if self._commit_updates:
             for message in messages:
                 if message.type is MessageType.APPEND:
-                    self._commit_updates.pop(message.to_id, None)  # this append carries the commit index too
+                    # This append carries the commit index too, so a pending commit update is no longer needed.
+                    self._commit_updates.pop(message.to_id, None)
         encode = self._encoder.encode
         if len(messages) == 1:
             message = messages[0]
@@ -215,7 +217,8 @@ class Network:
 
     def _send_commit_updates(self) -> None:
         self._updates_timer = None
-        if self._commit_updates and self._loop.time() < self._updates_due:  # the updates it was set for were superseded
+        # The updates that this timer was set for have been superseded, and the current ones are not due yet.
+        if self._commit_updates and self._loop.time() < self._updates_due:
             self._updates_timer = self._loop.call_at(self._updates_due, self._send_commit_updates)
             return
         updates, self._commit_updates = self._commit_updates, {}
@@ -251,7 +254,8 @@ class Network:
         if outgoing is not None and outgoing.write(frames, is_urgent):
             return
         if not self._unreachable:
-            self._loop.call_soon(self._report_unreachable)  # deferred: the node is in the middle of a turn
+            # Report this later, because the engine is calling this method in the middle of its own work.
+            self._loop.call_soon(self._report_unreachable)
         self._unreachable.add(member_id)
 
     def _report_unreachable(self) -> None:
@@ -277,7 +281,9 @@ class Network:
         def connected() -> None:
             for (from_id, _), incoming in self._incoming.items():
                 if from_id == member_id and self._judge(member_id, incoming.process_id) is not Verdict.ADMIT:
-                    incoming.close("another process responds at the member's address")  # a clone will redial
+                    # If the connection is from a clone, the clone redials, and `_admit` then rejects it with an
+                    # explanation.
+                    incoming.close("another process responds at the member's address")
 
         def gone() -> None:
             if self._receiver is not None:
@@ -353,7 +359,8 @@ class Network:
                 f"two members run with the ID {member_id:x}: the data directory was cloned, and the one at "
                 f"{self._outgoing[member_id].url} remains the member",
             )
-        # Checked last: a clone's acknowledgements may have come from a clone of this member.
+        # Check for a rolled-back disk only after ruling out a clone. A cloned caller may report acknowledgements that
+        # came from a clone of this member.
         self._receiver.check_acknowledged(member_id, caller.acknowledged)
 
     def _accept(self, caller: Caller, stream: IOStream) -> None:

@@ -150,14 +150,15 @@ class Outgoing:
             try:
                 await self._run_urgent_link(await self._dial(url, URGENT_PATH), process_id)
             except (RefusedError, UnreachableError, StreamClosedError) as error:
-                # The main connection fails for the same causes, and reports them.
+                # Log only at debug level, because the main connection fails for the same reasons and reports them.
                 log.debug("member %x accepts no connection for urgent messages: %s", self.member_id, error)
                 await asyncio.sleep(limits.PEER_REFUSED_SECONDS)
             else:
                 await asyncio.sleep(limits.PEER_REDIAL_SECONDS_MAX)
 
     async def _run_urgent_link(self, upgraded: Upgraded, process_id: str) -> None:
-        if upgraded.process_id != process_id:  # the peer has restarted, so the main connection is about to end
+        # A different process ID means that the peer has restarted, so the main connection is about to end.
+        if upgraded.process_id != process_id:
             upgraded.stream.close()
             return
         lost = asyncio.Event()
@@ -277,7 +278,8 @@ class Outgoing:
                 if error.is_refused and url == self.url:
                     self._on_gone()
                 backoff = min(2 * backoff, limits.PEER_REDIAL_SECONDS_MAX)
-            except Exception:  # the loop must survive, or the peer would never be dialled again
+            except Exception:
+                # This loop must survive any error, or the peer would never be dialled again.
                 log.exception("member %x cannot be reached: unexpected error while dialling; retrying", self.member_id)
                 backoff = limits.PEER_REFUSED_SECONDS
             else:
@@ -290,13 +292,15 @@ class Outgoing:
                 began = self._clock.monotonic()
                 reason = await lost
                 if self._moving is not None:
-                    # The peer closes a connection when a newer one arrives, which may be the one to its new URL.
+                    # A connection to the peer's new URL is being opened. The peer may have closed the old connection
+                    # because the new one arrived, so wait for that attempt before reporting a disconnect.
                     await asyncio.wait({self._moving}, timeout=backoff)
                 if self._moved is not None:
                     continue
                 self._log_change(f"disconnected: {reason}", logging.WARNING)
                 if self._clock.monotonic() - began > limits.PEER_REDIAL_SECONDS_MAX:
-                    continue  # redial immediately, to detect quickly whether the peer's process has exited
+                    # Redial without backoff, to detect quickly whether the peer's process has exited.
+                    continue
             try:
                 async with asyncio.timeout(backoff * (0.5 + self._rng.random() / 2)):
                     await self._redial.wait()

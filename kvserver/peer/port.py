@@ -136,7 +136,8 @@ class PeerPort:
         assert self._http_server is not None
         stream = TornadoStream(sock, max_buffer_size=limits.PEER_BUFFER_BYTES_MAX)
         self._streams.add(stream)
-        # ``peer`` shows IPv4 addresses unmapped, even on a dual-stack port.
+        # Take the host from `peer`, which has an IPv4 address in plain form (not as ::ffff:a.b.c.d) even on a
+        # dual-stack port.
         self._http_server.serve(stream, peer.rpartition(":")[0].strip("[]"))
 
 

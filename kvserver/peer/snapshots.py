@@ -64,7 +64,8 @@ async def send(stream: IOStream, message: Message, chunks: Iterator[bytes]) -> i
             await _write(stream, codec.encode_frame(codec.CHUNK, chunk))
             count += 1
             size += len(chunk)
-        await asyncio.sleep(0)  # a write that completes immediately does not yield to the loop
+        # Yield to the event loop explicitly, because a write that completes immediately does not.
+        await asyncio.sleep(0)
     await _write(stream, codec.encode_frame(codec.END, _COUNT.pack(count)))
     kind, payload = await _read_frame(stream)
     if kind == codec.ERROR:

@@ -46,7 +46,8 @@ _CERTIFICATES = {"clients": "client.crt", "members": MEMBER_FILES["cert_file"]}
 """The certificate's file name, by kind of holder."""
 
 _HOST = re.compile(r"(\*\.)?[A-Za-z0-9_]([A-Za-z0-9._-]*[A-Za-z0-9])?")
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")  # the length limit of a common name
+# A name has at most 64 characters, which is the limit for an X.509 common name.
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 
 
 class Listed(NamedTuple):
@@ -154,7 +155,8 @@ class CertDirectory:
         is_client = folder.parent.name == "clients"
         certificate = self.clients_ca if is_client else self.members_ca
         serials = {_serial_of((folder / _CERTIFICATES[folder.parent.name]).read_bytes())}
-        if self._issued.exists():  # include earlier certificates: a stolen one may since have been renewed
+        # Revoke the holder's earlier certificates too, because the stolen one may have been renewed since.
+        if self._issued.exists():
             lines = [line.split() for line in self._issued.read_text().splitlines()]
             serials |= {int(line[1], 16) for line in lines if line[:1] == [f"{folder.parent.name}/{folder.name}"]}
         revoked = certificate.with_suffix(".crl")

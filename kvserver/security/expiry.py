@@ -41,14 +41,16 @@ def first_expiry(pem: bytes, *, is_ca_bundle: bool = False) -> Expiry | None:
         pem: the file's content.
         is_ca_bundle: the file is a CA bundle, not a chain, so only the latest certificate per subject counts.
     """
-    from cryptography import x509  # takes a tenth of a second to load
+    # The import is lazy, because it takes a tenth of a second.
+    from cryptography import x509
 
     found = []
     for block in _CERTIFICATE.findall(pem):
         try:
             certificate = x509.load_pem_x509_certificate(block)
             found.append(Expiry(certificate.not_valid_after_utc.timestamp(), certificate.subject.rfc4514_string()))
-        except (ValueError, x509.InvalidVersion) as error:  # OpenSSL is more lenient than this library
+        except (ValueError, x509.InvalidVersion) as error:
+            # OpenSSL accepts some certificates that the `cryptography` library cannot parse, so this is not fatal.
             log.warning("cannot parse a certificate, so its expiry is not monitored: %s", error)
     if is_ca_bundle:
         found = list({one.subject: one for one in sorted(found)}.values())

@@ -72,7 +72,8 @@ class ExpiryWatch:
     def samples(self) -> Mapping[str, Value]:
         """Return the metric; a source for ``metrics.Metrics``."""
         files = self._current_files()
-        if files != self._files:  # reflect a renewal immediately
+        # If the certificate files have changed, parse them now, so that the metric shows a renewal immediately.
+        if files != self._files:
             self._expiries, self._files = _expiries_of(files), files
         now = self._now()
         return {DAYS_LEFT_METRIC: {(file.flag,): round(one.days_left(now), 4) for file, one in self._expiries.items()}}

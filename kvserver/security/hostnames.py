@@ -79,7 +79,8 @@ async def is_from(certificate: Certificate, address: str, resolve: Resolve) -> b
         if not isinstance(error, _MismatchError):
             raise error
 
-    # Members may share a certificate. It can then name a host whose DNS lookup hangs, so the lookups are staggered.
+    # A certificate that several members share can name a host whose DNS lookup hangs. The lookups therefore overlap,
+    # with staggered starts, and the first match wins.
     hosts = [address, *(name for name in names if not name.startswith("*."))]
     return bool(await first_to_connect(hosts, confirm, lambda _: None, skip_mismatch))
 
@@ -113,11 +114,13 @@ async def resolve(host: str) -> frozenset[str]:
 def _names_of(address: str, _port: int | None = None) -> frozenset[str]:
     """Return all names of an address. libc reads only one matching line of the hosts file; Go reads them all."""
     names: list[str] = []
-    with suppress(OSError):  # no reverse DNS entry
+    # The lookup fails if the address has no reverse DNS entry.
+    with suppress(OSError):
         name, aliases, _ = socket.gethostbyaddr(address)
         names += (name, *aliases)
     wanted = _address_of(address)
-    with suppress(OSError), open(HOSTS_FILE, encoding="utf-8", errors="replace") as file:  # not every system has one
+    # Not every system has a hosts file.
+    with suppress(OSError), open(HOSTS_FILE, encoding="utf-8", errors="replace") as file:
         for line in file:
             words = line.partition("#")[0].split()
             if words and _address_of(words[0]) == wanted:

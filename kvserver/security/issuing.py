@@ -198,7 +198,9 @@ def needs_renewal(certificate: Path, authority: Path, hosts: Sequence[str], now:
     if found is None:
         return True
     issuer = x509.load_pem_x509_certificate(authority.read_bytes())
-    if now < found.not_valid_before_utc:  # signed by a clock that was ahead
+    # The certificate is not valid yet, because the signer's clock was ahead. Renewing helps only if the CA is already
+    # valid.
+    if now < found.not_valid_before_utc:
         return issuer.not_valid_before_utc <= now
     return _renewal_of(found) <= now and found.not_valid_after_utc < issuer.not_valid_after_utc
 

@@ -49,8 +49,9 @@ class SecureTransport(asyncio.Transport, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Decrypt the data and pass it to the protocol."""
+        # Ignore data that arrives after this side has sent its TLS close_notify.
         if self._is_finished:
-            return  # close_notify was already sent
+            return
         try:
             data = self._decrypt(data)
         except ssl.SSLError as error:

@@ -56,7 +56,8 @@ class TlsConnection:
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side, server_name)
-        session = getattr(self._tls, "_sslobj", self._tls)  # bypass the wrapper: saves two calls per request
+        # Call the C object directly, because bypassing its Python wrapper saves two calls per request.
+        session = getattr(self._tls, "_sslobj", self._tls)
         self._read = session.read
         self._write = session.write
         self._has_partial_record = True
@@ -109,7 +110,8 @@ class TlsConnection:
         return [ssl.PEM_cert_to_DER_cert(one.public_bytes()) for one in self._peer_chain(verified=False)]
 
     def _peer_chain(self, *, verified: bool) -> list[Any]:
-        session = self._tls._sslobj  # type: ignore[attr-defined]  # the public methods (3.13) return unparsed DER
+        # This uses the private object, because the public methods of Python 3.13 return only unparsed DER.
+        session = self._tls._sslobj  # type: ignore[attr-defined]
         return (session.get_verified_chain() if verified else session.get_unverified_chain()) or []
 
     # -- bytes ----------------------------------------------------------------------------------------------------
@@ -124,7 +126,8 @@ class TlsConnection:
         size = incoming.write(data)
         read = self._read
         try:
-            # Plaintext is shorter than its record, and an oversized buffer costs time.
+            # Ask for no more than the bytes just received, because an oversized buffer costs time. That is enough,
+            # since plaintext is shorter than its TLS record, unless part of the record arrived earlier.
             data = read(size if 0 < size < RECORD_BYTES_MAX and not self._has_partial_record else RECORD_BYTES_MAX)
         except ssl.SSLWantReadError:
             self._has_partial_record = True
@@ -133,7 +136,8 @@ class TlsConnection:
             data = b""
         if not incoming.pending and data:
             self._has_partial_record = False
-            return data  # the common case: one record
+            # Usually the data is exactly one TLS record, so there is nothing more to read.
+            return data
         self._has_partial_record = True
         pieces = []
         try:
@@ -165,5 +169,7 @@ class TlsConnection:
         try:
             self._tls.unwrap()
         except (ssl.SSLError, ValueError):
-            pass  # do not wait for the peer's close_notify; a broken connection needs none
+            # `unwrap` raises because the peer's close_notify has not arrived, or because the connection is broken.
+            # Neither case is worth waiting for.
+            pass
         return self._outgoing.read()

@@ -172,7 +172,8 @@ class SnapshotWriter:
         if file is None:
             return
         file.close()
-        with contextlib.suppress(OSError):  # removed on the next start
+        # If the temporary file cannot be deleted now, the next start removes it.
+        with contextlib.suppress(OSError):
             self._fs.unlink(self._temporary)
 
     def _open_file(self) -> File:

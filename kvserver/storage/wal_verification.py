@@ -228,7 +228,8 @@ class SegmentReader:
             return None
         header_end = offset + HEADER_BYTES
         header = self._file.pread(HEADER_BYTES, offset)
-        end = None  # of the bad frame, if its header is valid
+        # `end` is the offset at which the bad frame ends. It is known only if the frame's header is valid.
+        end = None
         if self._belongs(header, offset):
             end = offset + frame_bytes(HEAD.unpack_from(header)[5])
         what = "a valid frame or zeros to the end of the file"
@@ -285,7 +286,8 @@ class SegmentReader:
     def _nonzero_end(self, start: int) -> int:
         """Return the offset after the last non-zero byte from ``start`` on, or ``start`` if there is none."""
         result = start
-        for begin, end in self._file.written(start):  # most of a segment is preallocated and unwritten
+        # Read only the ranges that have been written, because most of a segment is preallocated and empty.
+        for begin, end in self._file.written(start):
             for offset in range(begin, end, limits.WAL_READ_BYTES):
                 window = self._file.pread(min(limits.WAL_READ_BYTES, end - offset), offset)
                 if window != _ZEROS[: len(window)]:
@@ -304,7 +306,8 @@ class SegmentReader:
                 at = window.find(MAGIC_BYTES, at + 1)
             if len(window) <= HEADER_BYTES:
                 break
-            start += len(window) - HEADER_BYTES  # overlap, because a header may span two windows
+            # Consecutive windows overlap, because a frame header may span two of them.
+            start += len(window) - HEADER_BYTES
         return None
 
 

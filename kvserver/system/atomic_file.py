@@ -52,9 +52,11 @@ class AtomicFile:
     def commit(self) -> None:
         """Sync the content, and durably rename it into place."""
         self.file.flush()
-        disk_sync.fsync(self.file.fileno())  # Otherwise, a power loss could replace the old file with an empty one.
+        # Sync before the rename, or a power loss could replace the old file with an empty one.
+        disk_sync.fsync(self.file.fileno())
         try:
-            os.replace(self._temporary, self._path)  # The file is still locked, so no writer takes it for a leftover.
+            # Rename while the file is still open and locked, so that no other writer deletes it as a leftover.
+            os.replace(self._temporary, self._path)
         except OSError:  # Windows cannot rename an open file, nor can some folders that it shares with other systems.
             self.file.close()
             os.replace(self._temporary, self._path)
@@ -68,7 +70,8 @@ def _create_temporary(prefix: str, mode: int) -> tuple[str, BinaryIO]:
         is_locked = _try_lock(file)
         if is_locked is None or (is_locked and os.path.exists(temporary)):
             return temporary, file
-        file.close()  # Another writer took it for a leftover before it was locked.
+        # Another writer mistook the new file for a dead writer's leftover before it was locked. Retry with a new name.
+        file.close()
 
 
 def _remove_leftovers(prefix: str) -> None:

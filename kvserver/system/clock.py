@@ -12,12 +12,14 @@ def _select(*names: str) -> Callable[[], float]:
     for name in names:
         if hasattr(time, name):
             return partial(time.clock_gettime, getattr(time, name))
-    # Windows has none of them. freezegun replaces references to a clock function, but not a partial.
+    # Windows has none of these clocks. The partial hides the function from freezegun, which replaces direct references
+    # to `time.monotonic`.
     return partial(time.monotonic)
 
 
-# time.monotonic() stops during sleep on Linux and macOS. Linux has CLOCK_BOOTTIME for that. On macOS both other
-# clocks count sleep, but CLOCK_MONOTONIC can step back. The clock of Windows counts sleep.
+# On Linux and macOS, time.monotonic() stops while the system sleeps. Linux offers CLOCK_BOOTTIME instead. On macOS,
+# both CLOCK_MONOTONIC_RAW and CLOCK_MONOTONIC include sleep, but the latter can step back. On Windows, time.monotonic()
+# includes sleep.
 continuous_time = _select("CLOCK_BOOTTIME", "CLOCK_MONOTONIC_RAW", "CLOCK_MONOTONIC")
 """Monotonic seconds that include system sleep, for leases and for estimates of another machine's time."""
 

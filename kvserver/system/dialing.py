@@ -118,7 +118,8 @@ async def _address_info(host: str, port: int | None, timeout_seconds: float | No
 
 def _is_standard(method: object) -> bool:
     """Return whether an event loop's method is that of asyncio or uvloop. In an older uvloop, it is a built-in."""
-    # A patch may have replaced it in the class itself, and functools.wraps copies __module__, but not the globals.
+    # A library may have monkey-patched the method on the class itself. Identify its module by its globals, because
+    # functools.wraps copies __module__ from the original.
     module = getattr(method, "__globals__", {}).get("__name__")
     return module in ("asyncio.base_events", "uvloop.loop") or isinstance(method, BuiltinMethodType)
 
@@ -143,7 +144,8 @@ async def wait_for_lookup(lookup: Lookup[Entry], timeout_seconds: float | None =
     ended = asyncio.Event()
 
     def wake() -> None:
-        with suppress(RuntimeError):  # The loop has been closed.
+        # RuntimeError means that the event loop has been closed, so there is no waiter to wake.
+        with suppress(RuntimeError):
             loop.call_soon_threadsafe(ended.set)
 
     timeout = math.inf if timeout_seconds is None else timeout_seconds
@@ -169,4 +171,5 @@ async def connect_to_any(
             raise max(errors, key=connect_progress)
         return result
     finally:
-        errors.clear()  # The raised error's traceback refers to this frame.
+        # Break a reference cycle: the raised error's traceback refers to this frame, which holds the list of errors.
+        errors.clear()

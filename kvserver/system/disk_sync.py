@@ -25,7 +25,8 @@ def fsync(fd: int) -> None:
         try:
             fcntl.fcntl(fd, _FULL_FSYNC)
         except OSError as error:
-            # After an I/O error, a successful fsync would prove nothing.
+            # Fall back to fsync only if F_FULLFSYNC is unsupported. After a real I/O error, a successful fsync would
+            # not prove that the data is on disk.
             if error.errno not in UNSUPPORTED:
                 raise
         else:

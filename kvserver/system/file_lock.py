@@ -75,19 +75,22 @@ def try_lock_temporary(path: str) -> ExitStack | None:
             return ExitStack()
         if file is None:
             return None
-        if sys.platform == "win32":  # It can only delete a file that no process has open.
+        # Windows can delete a file only if no process has it open, so there the file is closed before it is deleted.
+        if sys.platform == "win32":
             held.callback(_delete, path)
             held.enter_context(file)
         else:
             held.enter_context(file)
-            if not is_at(file.fileno(), path):  # The previous holder has just deleted it.
+            # The previous holder may have deleted the file after it was opened here, which makes this lock worthless.
+            if not is_at(file.fileno(), path):
                 return None
             held.callback(_delete, path)
         return held.pop_all()
 
 
 def _delete(path: str) -> None:
-    with suppress(FileNotFoundError, PermissionError):  # The next holder reuses a lock file that remains.
+    # A lock file that cannot be deleted is harmless, because the next holder reuses it.
+    with suppress(FileNotFoundError, PermissionError):
         os.unlink(path)
 
 

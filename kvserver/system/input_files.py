@@ -17,7 +17,8 @@ def bounded_path(path: str) -> Iterator[str]:
     if os.path.isfile(path):
         yield path
         return
-    with anonymous_file(data) as copy:  # a pipe can be read only once
+    # The path is not a regular file. A pipe can be read only once, so provide a copy of its data.
+    with anonymous_file(data) as copy:
         yield f"/dev/fd/{copy.fileno()}"
 
 

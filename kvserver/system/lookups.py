@@ -47,7 +47,8 @@ RESULT_SECONDS_MAX = 60.0
 Query = Callable[[str, int | None], Iterable[Entry]]
 """A blocking call to the resolver, given a name and a port. An application's own resolver may depend on the port."""
 
-# It begins with the process ID, because uWSGI forks without running Python's hooks.
+# A lookup's key begins with the process ID, so that a forked child ignores its parent's lookups. The fork hooks below
+# are not enough, because uWSGI forks without running them.
 _Key = tuple[int, Query[Any], str, int | None]
 
 _running: dict[_Key, Lookup[Any]] = {}
@@ -55,7 +56,8 @@ _succeeded: dict[_Key, Lookup[Any]] = {}
 _repeat_claims: dict[_Key, object] = {}
 """The names whose lookup was repeated, until both queries have returned. ``setdefault`` claims a name atomically."""
 
-if hasattr(os, "register_at_fork"):  # In a new PID namespace, a child can have its parent's process ID.
+# The process ID in the key is not always enough: in a new PID namespace, a child can have the same ID as its parent.
+if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_running.clear)
     os.register_at_fork(after_in_child=_repeat_claims.clear)
 
@@ -82,7 +84,9 @@ def is_ip_address(host: str) -> bool:
 
 def _address_info(host: str, port: int | None) -> Iterable[AddressInfo]:
     getaddrinfo = socket.getaddrinfo
-    if _is_gevent_default(getaddrinfo):  # It would create a hub, only to call the original on yet another thread.
+    # Bypass gevent's default resolver. It would create a gevent hub, only to call the original function on yet another
+    # thread.
+    if _is_gevent_default(getaddrinfo):
         getaddrinfo = sys.modules["gevent.monkey"].get_original("socket", "getaddrinfo")
     try:
         # The arguments are positional, as asyncio passes them, because a replacement may accept only *args.
@@ -119,7 +123,8 @@ def look_up(name: str, port: int | None = None, query: Query[Any] = _address_inf
         else:
             lookup.repeat_if_slow()
     except BaseException as error:
-        if _running.get(key) is new:  # Otherwise all later attempts would wait for a lookup that never ends.
+        # Unregister a lookup whose thread did not start. Otherwise all later attempts would wait for it forever.
+        if _running.get(key) is new:
             _running.pop(key, None)
         if isinstance(error, RuntimeError):
             raise OSError(f"cannot start the DNS lookup: {error}") from error
@@ -173,7 +178,8 @@ class Lookup(Generic[Entry]):
 
     def _repeat(self) -> None:
         _, query, name, port = self._key
-        # An overloaded name server may reject the repeat and still answer the first query, which reports any error.
+        # Ignore an error from the repeated query, because an overloaded name server may reject it and still answer the
+        # first one. Only the first query reports errors.
         with suppress(Exception):
             self._end(list(query(name, port)))
         self._note_return("repeat")
@@ -193,7 +199,9 @@ class Lookup(Generic[Entry]):
         else:
             self._ended_at = time.monotonic()
             _succeeded[self._key] = self
-        _running.pop(self._key, None)  # first, so that an attempt that has seen this outcome never gets it again
+        # Unregister the lookup before publishing its outcome, so that a caller that sees the outcome and retries starts
+        # a new lookup.
+        _running.pop(self._key, None)
         self._outcome = outcome
         for wake in self._waiters.copy():
             wake()
@@ -224,7 +232,8 @@ class Lookup(Generic[Entry]):
         if outcome is None:
             raise LookupTimeoutError
         if isinstance(outcome, Exception):
-            raise copy(outcome)  # Each attempt needs its own traceback.
+            # Raise a copy, because several callers share this outcome and each needs its own traceback.
+            raise copy(outcome)
         return list(outcome)
 
     def _slow_result(self, timeout: float) -> list[Entry] | Exception | None:
@@ -239,16 +248,20 @@ def _start_os_thread(target: Callable[[], None]) -> None:
     monkey = sys.modules.get("gevent.monkey")
     start = _thread.start_new_thread if monkey is None else monkey.get_original("_thread", "start_new_thread")
     if monkey is not None and monkey.is_module_patched("socket"):
-        # This imports the resolver. dnspython's import can run a subprocess, which gevent forbids on the new thread.
+        # Make gevent import its resolver on this thread. Importing dnspython can run a subprocess, which gevent forbids
+        # on the new thread.
         _ = sys.modules["gevent"].config.resolver
 
     def run() -> None:
         target()
-        # Under gevent, an application's own resolver creates a hub for this thread, whose descriptors would leak.
+        # Under gevent, a custom resolver creates a hub for this thread. Destroy that hub, or its file descriptors would
+        # leak.
         hubs = sys.modules.get("gevent._hub_local")
         if hubs is not None and (hub := hubs.get_hub_if_exists()) is not None:
             hub.resolver.close()
-            hub.join(GRACE_SECONDS)  # c-ares closes in a callback, and a hub that is destroyed mid-run is never freed.
+            # Let the hub finish first. The c-ares resolver closes in a callback, and a hub that is destroyed while it
+            # runs is never freed.
+            hub.join(GRACE_SECONDS)
             hub.destroy(destroy_loop=True)
 
     start(run, ())

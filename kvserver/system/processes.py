@@ -34,7 +34,8 @@ def run_on_fastest_loop(main: Coroutine[Any, Any, T]) -> T:
     """Like :func:`run_server_loop`, but on uvloop where it is installed."""
     try:
         import uvloop
-    except ImportError:  # not on Windows
+    except ImportError:
+        # uvloop is not installed on Windows, which it does not support.
         return run_server_loop(main)
     return uvloop.run(main)
 
@@ -56,7 +57,8 @@ def on_stop_signals(stop: Callable[[signal.Signals], object], *, sigquit: bool =
             taken.callback(signal.signal, number, before)
 
         async def poll() -> None:
-            while True:  # neither the event nor a signal interrupts select()
+            # Poll, because on Windows neither the stop event nor a signal interrupts the event loop's select().
+            while True:
                 await asyncio.sleep(_STOP_POLL_SECONDS)
                 if asked.take():
                     loop.call_soon(stop, signal.SIGTERM)
@@ -82,7 +84,9 @@ def child_options(program: str, environment: Mapping[str, str] = os.environ) -> 
     if sys.platform == "win32":
         options["creationflags"] = subprocess.CREATE_NEW_PROCESS_GROUP
         if program == sys.executable and sys.prefix != sys.base_prefix:
-            options["executable"] = windows.real_python()  # stopping or pausing needs the real interpreter's pid
+            # A virtual environment's python.exe is only a launcher. Start the real interpreter, because stopping or
+            # pausing the child needs its process ID.
+            options["executable"] = windows.real_python()
             options["env"]["__PYVENV_LAUNCHER__"] = program
     else:
         options["start_new_session"] = True

@@ -57,7 +57,8 @@ class FailedAddresses:
 
 def connect_progress(error: BaseException) -> int:
     """Rank how far a failed connection attempt came. A rejected certificate says more than a closed port."""
-    cause = getattr(error, "real_error", None) or error  # Tornado wraps the socket's error.
+    # Tornado wraps the socket's error, and keeps the original in `real_error`.
+    cause = getattr(error, "real_error", None) or error
     if isinstance(cause, OSError) and cause.errno in _NO_ROUTE:
         return 0
     if isinstance(cause, ConnectionRefusedError):
@@ -90,7 +91,8 @@ def configure_tcp(sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option in (idle, getattr(socket, "TCP_KEEPINTVL", None)):
-            if option is not None:  # Windows has both since 10, version 1709
+            # Older systems lack these options. Windows has had both since Windows 10, version 1709.
+            if option is not None:
                 sock.setsockopt(socket.IPPROTO_TCP, option, KEEPALIVE_SECONDS)
     except OSError:
         # macOS and Windows reject options once the peer has reset the connection, which the next read reports.

@@ -40,8 +40,11 @@ def _escaped_lines(format_lines: Callable[..., Iterable[str]], **options: object
 
 
 def _escape_part(part: str) -> str:
-    if part.startswith("\n"):  # the fixed sentence between chained exceptions
+    # A part that starts with a newline is Python's fixed sentence between chained exceptions, and needs no escaping.
+    if part.startswith("\n"):
         return part
-    if part.startswith(" "):  # a frame, or a member of an exception group: all of its lines are indented
+    # An indented part is a stack frame or a member of an exception group. Python indents all of its lines, so a newline
+    # without indentation comes from a message and is escaped.
+    if part.startswith(" "):
         return _UNINDENTED_LINE.sub(r"\\n", readable(part, keep="\n\t"))
     return readable(part)
