@@ -165,6 +165,7 @@ async def linger_close(sock: socket.socket, response: bytes = b"") -> None:
             while await loop.sock_recv(sock, 65_536):
                 pass
     except OSError:
-        pass  # the peer is gone or not reading
+        # The peer is gone or not reading, so just close the socket.
+        pass
     finally:
         sock.close()

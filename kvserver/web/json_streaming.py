@@ -56,10 +56,13 @@ class Conversion:
 
     def _advance(self) -> None:
         slices = self._slices
+        # There are no slices left if the conversion was cancelled.
         if slices is None:
-            return  # cancelled
+            return
         now = time.monotonic()
-        share = (now - self._paused_at) / 4  # of the time others used: a busy loop must not starve a large response
+        # Run for a quarter of the time that other work has used since the last slice, so that a busy event loop does
+        # not starve a large response.
+        share = (now - self._paused_at) / 4
         until = now + min(max(share, limits.JSON_SLICE_SECONDS_MIN), limits.JSON_SLICE_SECONDS_MAX)
         try:
             next(slices)
@@ -87,7 +90,8 @@ def has_few_values(codec: Codec, message: bytes) -> bool:
     if len(message) > limits.JSON_WHOLE_BYTES_MAX:
         return False
     left = limits.JSON_WHOLE_FIELDS_MAX
-    small = limits.JSON_SLICE_BYTES // left  # fields this small add up to one slice at most
+    # Fields up to this size need no inspection, because together they fill at most one slice.
+    small = limits.JSON_SLICE_BYTES // left
     unread: list[tuple[Descriptor, int, int]] = [(codec.descriptor, 0, len(message))]
     try:
         for descriptor, position, end in unread:
@@ -101,7 +105,8 @@ def has_few_values(codec: Codec, message: bytes) -> bool:
                     if inner is not None and inner is not KeyValue.DESCRIPTOR:
                         unread.append((inner, start, position))
     except (LookupError, DecodeError):
-        return False  # the conversion will report the error
+        # The message is malformed. Converting it will report the error.
+        return False
     return True
 
 
@@ -177,7 +182,8 @@ def _message(codec: Codec, reader: _Reader, size: int) -> Slices:
 
 def _base64(reader: _Reader, size: int) -> Slices:
     """Encode the next ``size`` bytes as a base64 string."""
-    step = 3 * limits.JSON_SLICE_BYTES  # a multiple of three needs no padding
+    # The step is a multiple of three bytes, so that only the last base64 piece has padding.
+    step = 3 * limits.JSON_SLICE_BYTES
     pieces = [b'"']
     for left in range(size, 0, -step):
         pieces.append(b2a_base64(reader.read(min(left, step)), newline=False))
@@ -203,7 +209,8 @@ def _end_of_whole_fields(data: bytes) -> int:
                 length, end = _varint_at(data, start + 1)
                 end += length
     except IndexError:
-        pass  # the data ends inside this field's length prefix
+        # The data ends inside this field's length prefix, so the field is incomplete.
+        pass
     return start
 
 

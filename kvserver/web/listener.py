@@ -63,8 +63,8 @@ class _PendingConnection:
         self, sock: socket.socket, peer: str, deadline: float, handshakes: TlsAcceptor | None, is_plain: bool
     ) -> None:
         self.is_plain = is_plain
-        self.is_admitted = False  # whether it has sent the preamble
-        self.handshakes = handshakes  # set if its port also serves TLS
+        self.is_admitted = False  # whether the client has sent the required preamble
+        self.handshakes = handshakes  # not None if the connection's port also serves TLS
         self.sock = sock
         self.peer = peer
         self.deadline = deadline
@@ -147,7 +147,8 @@ class Listener:
                 if address.host == "localhost":
                     address = address._replace(host="127.0.0.1")
                 place = (address.host, address.port, address.path)
-                sock = bound.get(place) if address.port or address.path else None  # each port 0 is a distinct port
+                # URLs with the same address share a socket, except with port 0, where each URL gets its own free port.
+                sock = bound.get(place) if address.port or address.path else None
                 if sock is None:
                     sock = (self._bind_unix if address.path else self._bind_tcp)(url, address)
                     bound[place] = sock
@@ -221,7 +222,7 @@ class Listener:
             try:
                 return self._bind_host(url, "::", address.port, both_families=True)
             except ListenError as error:
-                # A machine may support IPv6 but have no IPv6 address.
+                # Fall back to IPv4 if the machine supports IPv6 but has no IPv6 address, unless "::" was requested.
                 if host == "::" or not isinstance(error.__cause__, OSError) or error.__cause__.errno not in _NO_IPV6:
                     raise
         return self._bind_host(url, host, address.port)
@@ -232,7 +233,8 @@ class Listener:
         try:
             if both_families:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-            if os.name == "posix":  # elsewhere the option lets two servers share a port
+            # Set SO_REUSEADDR only on POSIX, because on Windows it lets two servers share a port.
+            if os.name == "posix":
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if self._reuse_port:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
@@ -336,7 +338,8 @@ class Listener:
         if self._sniff(waiting):
             self._waiting.discard(waiting)
         else:
-            # A peeked socket stays readable, so poll with backoff instead of spinning.
+            # The bytes so far do not identify the protocol. They were only peeked at, so the socket stays readable.
+            # Poll it with backoff instead of spinning.
             waiting.timer = self._loop.call_later(waiting.backoff_seconds, self._retry, waiting)
             waiting.backoff_seconds = min(2 * waiting.backoff_seconds, _RETRY_SECONDS_MAX)
 
@@ -371,7 +374,9 @@ class Listener:
         if protocol == Protocol.JOIN and self._join is not None:
             self._join(sock, waiting.peer)
         elif self._grpc is None and self._http is None:
-            _close(sock)  # peers are dialing a machine that is not a member yet
+            # This machine is not a member yet and serves only join requests, so close the connections of peers that
+            # already dial it.
+            _close(sock)
         elif waiting.handshakes is not None and (protocol == Protocol.TLS or not waiting.is_plain):
             waiting.handshakes.begin(sock, waiting.peer)
         elif protocol == Protocol.TLS:

@@ -115,9 +115,12 @@ class HeaderDecoder(Generic[_Value]):
         self._list_bytes_max = list_bytes_max
         self._blocks = blocks
         self._inserted = 0
-        self._shapes: dict[bytes | tuple[bytes, bytes], tuple[_Value, int]] = {}  # by shape: result, oldest insertion
+        # A block's shape is its indexed fields, identified by insertion number (see `recall`). Each shape maps to its
+        # cached result and to the insertion number of the oldest table entry that it uses.
+        self._shapes: dict[bytes | tuple[bytes, bytes], tuple[_Value, int]] = {}
         self._shapes_since = 0
-        self._shape: tuple[bytes | tuple[bytes, bytes], int] | None = None  # of the last block that missed the cache
+        # This is the shape and the oldest insertion number of the last block that missed the cache.
+        self._shape: tuple[bytes | tuple[bytes, bytes], int] | None = None
 
     def decode(self, block: bytes) -> tuple[list[Field], bool]:
         """Decode a whole block.
@@ -186,10 +189,13 @@ class HeaderDecoder(Generic[_Value]):
                         if second >= 0x80:
                             position -= 1
                             raise _FallBack
-                        append(entries[second + 65])  # 127 + second - 62
+                        # The HPACK index is 127 + second, and the dynamic table starts at index 62.
+                        append(entries[second + 65])
                     position += 1
                     continue
-                if 0x20 <= byte < 0x40:  # a size update after a field
+                # This byte starts a table size update. That is unusual after a field, so leave it to the `hpack`
+                # library.
+                if 0x20 <= byte < 0x40:
                     raise _FallBack
                 start = position
                 index = byte & 0x3F if byte >= 0x40 else byte & 0x0F
@@ -232,7 +238,9 @@ class HeaderDecoder(Generic[_Value]):
                         self._blocks.clear()
                     self._table.add(name, value)
                     self._inserted += 1
-                    if not entries or entries[0][1] is not value:  # too large for the table
+                    # If the field was too large for the dynamic table, the table has been emptied, and the cached
+                    # shapes are invalid.
+                    if not entries or entries[0][1] is not value:
                         self._shapes.clear()
                         self._shape = None
                 if name == TIMEOUT:
@@ -280,7 +288,8 @@ class HeaderDecoder(Generic[_Value]):
                 else:
                     index = byte & 0x0F
                     full = index
-                    if index != 0x0F:  # lower indices are static names, never grpc-timeout
+                    # An index below 15 names a header of the static table, which is never grpc-timeout.
+                    if index != 0x0F:
                         return None
                 if index == full:
                     index += block[position]
@@ -312,7 +321,8 @@ class HeaderDecoder(Generic[_Value]):
             if suffix.lstrip(_INDEXED):
                 return None
             key = (before, suffix.translate(_SHIFTS[inserted + indexed & 127]))
-            margin = 8  # entries that the insertion may evict before the suffix is read
+            # Allow for the table entries that inserting the timeout may evict before the fields after it are read.
+            margin = 8
         else:
             suffix = b""
             margin = 0

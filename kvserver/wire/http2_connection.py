@@ -134,26 +134,28 @@ class Http2Connection:
         self._paused = False
         self._streams: dict[int, object] = {}
         self._last_stream_id = 0
-        # sending
+        # State for sending.
         self._send_window = WINDOW_DEFAULT
-        self._window_granted = WINDOW_DEFAULT  # total window ever granted: granted - window = DATA bytes sent
+        # This is the total window that the peer has ever granted. Subtracting `_send_window` gives the DATA bytes sent.
+        self._window_granted = WINDOW_DEFAULT
         self._peer_window = WINDOW_DEFAULT
         self._peer_frame_max = FRAME_BYTES_DEFAULT
         self._fast_max = FRAME_BYTES_DEFAULT - 5
         self._ready: dict[int, OutStream] = {}
         self._pumped: list[OutStream] = []
         self._queued_bytes = 0
-        # receiving
+        # State for receiving.
         self._recv_window = limits.connection_window_bytes
         self._recv_unacked = 0
         self._block_parts: list[bytes] | None = None
         self._block_stream = 0
         self._block_flags = 0
         self._continuations = 0
-        # abuse counters
+        # Counters that detect an abusive peer.
         self._data_frames = 0
         self._idle_frames = 0
-        self._expected_acks = 1  # for our SETTINGS and any later pings
+        # The peer owes one acknowledgement for the initial SETTINGS frame. Later SETTINGS and pings add to this count.
+        self._expected_acks = 1
         self._started_at = clock()
         self._resets = TokenBucket(limits.reset_burst, limits.resets_per_second)
         self._settings_frames = TokenBucket(limits.settings_burst, limits.settings_per_second)
@@ -166,7 +168,7 @@ class Http2Connection:
         """The peer's protocol violation, if one ended the connection."""
         self.bytes_received = 0
 
-    # -- for the shell -------------------------------------------------------------------------------------------------
+    # -- for the asyncio transport layer -------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> None:
         """Process bytes from the peer. Never raises on bad input."""
@@ -277,7 +279,8 @@ class Http2Connection:
         size = len(data)
         if stream._queue is None:
             stream._queue = deque()
-        stream._queue.append(data)  # a memoryview would triple the memory of a small message
+        # Queue the bytes object itself, because wrapping a small message in a memoryview would triple its memory.
+        stream._queue.append(data)
         stream.buffered_bytes += size
         self._queued_bytes += size
         if stream.send_window > 0:
@@ -347,7 +350,7 @@ class Http2Connection:
                 self._tail_sent(stream)
             self._pumped.append(stream)
 
-    # -- receiving: what both roles do alike ---------------------------------------------------------------------------
+    # -- receiving: shared by client and server ------------------------------------------------------------------------
 
     def _take_data(self, size: int) -> None:
         """Charge received DATA to the connection window, and replenish the window in large steps.

@@ -53,7 +53,8 @@ class HttpCall(InboundStream):
         """Create the handler."""
         try:
             self._handler = head.factory(self, self._conn.peer, self._conn.peer_name)
-        except Exception as error:  # a handler bug must not close the connection
+        except Exception as error:
+            # A bug in a handler must fail only its own stream, and not the connection.
             self._handler_failed(error)
 
     def receive(self, payload: bytes, size: int, end_stream: bool) -> None:
@@ -93,11 +94,13 @@ class HttpCall(InboundStream):
             self.when_admitted = partial(self._finish_body, handler, b"")
 
     def _finish_body(self, handler: HttpHandler, payload: bytes) -> None:
-        if handler.is_stream:  # its response may never end
+        # Release a stream's share of the request budget now, because its response may never end.
+        if handler.is_stream:
             self.release()
         try:
             handler.on_body(payload, True)
-        except Exception as error:  # a handler bug must not close the connection
+        except Exception as error:
+            # A bug in a handler must fail only its own stream, and not the connection.
             self._handler_failed(error)
 
     @property
@@ -114,7 +117,8 @@ class HttpCall(InboundStream):
         """Reset a unary request whose body has stalled."""
         if self._half_closed or self._handler is None or self._handler.is_stream:
             return
-        if self._quiet_since is None or self._conn._paused or self.is_held_back:  # the server is what it waits for
+        # Time during which the server itself holds up the request does not count against the client.
+        if self._quiet_since is None or self._conn._paused or self.is_held_back:
             self._quiet_since = now
         elif now - self._quiet_since > HTTP_BODY_PAUSE_SECONDS:
             self._conn._reset_stream(self.stream_id, ErrorCode.CANCEL)
@@ -145,7 +149,8 @@ class HttpCall(InboundStream):
     def _guard(self, call: Callable[[], None]) -> None:
         try:
             call()
-        except Exception as error:  # a handler bug must not close the connection
+        except Exception as error:
+            # A bug in a handler must fail only its own stream, and not the connection.
             self._handler_failed(error)
 
     def _handler_failed(self, error: Exception) -> None:

@@ -134,7 +134,8 @@ class InboundConnection(Http2Connection):
         if self._window_cut or self.closing or self.limits.stream_window_bytes <= REQUEST_UNRESERVED_BYTES:
             return
         self._set_initial_window(REQUEST_UNRESERVED_BYTES)
-        for stream in self._streams.values():  # the setting shrinks their windows too
+        # The new setting also shrinks the windows of open streams, so grant each of them what it is still entitled to.
+        for stream in self._streams.values():
             if isinstance(stream, InboundStream):
                 stream.grant_window()
 

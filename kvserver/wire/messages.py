@@ -44,7 +44,8 @@ def decode_status_message(value: bytes) -> str:
     """Decode a ``grpc-message`` trailer; invalid escapes are left unchanged."""
     if b"%" not in value:
         return value.decode("utf-8", "replace")
-    from urllib.parse import unquote_to_bytes  # rarely needed; the lazy import speeds up kvctl's start
+    # The import is lazy, because it is rarely needed and would slow down the start of kvctl.
+    from urllib.parse import unquote_to_bytes
 
     return unquote_to_bytes(value).decode("utf-8", "replace")
 

@@ -219,7 +219,8 @@ class HeadReader:
             if name.startswith(b":"):
                 malformed = malformed or name in pseudo or bool(metadata)
                 pseudo[name] = value
-            elif name not in metadata:  # some clients send their token twice; etcd reads the first value of any name
+            elif name not in metadata:
+                # As in etcd, the first value of a repeated header wins. Some clients send their token twice.
                 malformed = malformed or name != name.lower() or name in (b"connection", b"transfer-encoding")
                 metadata[name] = value
         path = pseudo.get(b":path", b"")
