@@ -10,7 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-# Relative, because uv splits this option's value at spaces.
+# The path is relative, because uv splits the value of --build-constraints at spaces, which an absolute path may
+# contain.
 CONSTRAINTS = os.path.relpath(Path(__file__).with_name("constraints.txt"))
 
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
@@ -34,7 +35,8 @@ def uv_environment() -> dict[str, str]:
     listing = subprocess.check_output([*PIP, "config", "list"], text=True)
     settings = dict(line.split("=", 1) for line in listing.splitlines() if "=" in line)
     defaults = {}
-    for section in ("global", "install", ":env:"):  # later ones take precedence
+    # As in pip, the later sections take precedence.
+    for section in ("global", "install", ":env:"):
         for setting, variable in UV_VARIABLES.items():
             if quoted := settings.get(f"{section}.{setting}"):
                 defaults[variable] = ast.literal_eval(quoted).strip().replace("\n", " ")
@@ -44,7 +46,9 @@ def uv_environment() -> dict[str, str]:
 def main(requirements: list[str]) -> int:
     """Return the exit code of the installer."""
     options = ["--python", sys.executable, "--build-constraints", CONSTRAINTS]
-    if sys.dont_write_bytecode:  # otherwise every process would compile its imports again
+    # If Python may not write bytecode, compile it at install time. Otherwise every process would compile its imports
+    # again.
+    if sys.dont_write_bytecode:
         options.append("--compile-bytecode")
     has_uv = subprocess.call([*PIP, *INSTALL, "uv"]) == 0
     if has_uv and subprocess.call([*UV, *INSTALL, *options, *requirements], env=uv_environment()) == 0:

@@ -9,13 +9,15 @@ import sys
 
 def _exit_as_init(number: int, frame: object) -> None:
     is_server = len(sys.argv) == 1 or sys.argv[1].startswith("-")
-    os._exit(0 if is_server else 128 + number)  # a stopped server has succeeded; an interrupted subcommand has not
+    # A signal is the normal way to stop a server, so it exits with 0. An interrupted subcommand reports a failure.
+    os._exit(0 if is_server else 128 + number)
 
 
 def main() -> int:
     """Run the command with the process's arguments; return the exit code."""
     # Imports take a moment. Until a node is running there is nothing to clean up, so a signal just ends the process.
-    if os.getpid() == 1:  # the kernel discards the signals for which PID 1 has no handler
+    # PID 1, as in a container, needs explicit handlers, because the kernel discards the signals for which it has none.
+    if os.getpid() == 1:
         signal.signal(signal.SIGTERM, _exit_as_init)
         signal.signal(signal.SIGINT, _exit_as_init)
     else:

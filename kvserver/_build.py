@@ -21,12 +21,14 @@ def stamp(root: str) -> None:
 class StampedBuild(build_py):
     def run(self) -> None:
         super().run()
-        if not self.editable_mode:  # an editable install follows its checkout
+        # An editable install needs neither file, because it reads the commit and the message index from its checkout.
+        if not self.editable_mode:
             stamp(self.build_lib)
             self._add_message_index()
 
     def _add_message_index(self) -> None:
-        if Path(MESSAGE_INDEX).exists():  # a container's build may have copied only the packages
+        # The index may be missing, because a container build may have copied only the packages.
+        if Path(MESSAGE_INDEX).exists():
             target = Path(self.build_lib, "kvserver", MESSAGE_INDEX)
             self.mkpath(str(target.parent))
             self.copy_file(MESSAGE_INDEX, str(target))

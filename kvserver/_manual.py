@@ -32,6 +32,7 @@ def is_listed(message: str) -> bool:
     try:
         with open(index_path(), encoding="utf-8") as index:
             listed = _LISTED_MESSAGE.findall(index.read())
-    except OSError:  # the package was built without it
+    except OSError:
+        # The package may have been built without the index of messages.
         return False
     return any(all(words in message for words in entry.split("…")) for entry in listed)

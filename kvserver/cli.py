@@ -202,7 +202,9 @@ def reopen_log_files() -> None:
         if isinstance(handler, logging.FileHandler):
             try:
                 fresh = open(handler.baseFilename, "a", encoding=handler.encoding, errors=handler.errors)  # noqa: SIM115
-                with handler.lock or nullcontext():  # not setStream, which keeps the old file if its disk is full
+                # Swap the stream directly. `setStream` flushes the old file first, and keeps it if that fails on a full
+                # disk.
+                with handler.lock or nullcontext():
                     old = handler.stream
                     handler.stream = fresh
                 if old is not None:
@@ -270,14 +272,15 @@ def raise_descriptor_limit() -> None:
     """Raise the soft file descriptor limit to the hard limit, as Go programs do."""
     try:
         import resource
-    except ImportError:  # not on Windows
+    except ImportError:
+        # Windows has no `resource` module.
         return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         soft = sys.maxsize
     wanted = limits.DESCRIPTORS_IF_UNLIMITED if hard == resource.RLIM_INFINITY else hard
-    # macOS has a maximum that getrlimit does not reveal. Some versions reject a higher limit. Others report it but
-    # enforce the maximum, so that clients could take the descriptors that are reserved for the log.
+    # macOS has a maximum that getrlimit does not reveal. Some versions reject a higher limit. Others accept it but
+    # still enforce the maximum, and clients could then use up the descriptors that are reserved for the log.
     if sys.platform == "darwin" and (enforced := _macos_descriptors_max()):
         wanted = min(wanted, enforced)
         if soft > wanted:
@@ -312,7 +315,8 @@ async def serve(config: Config) -> signal.Signals | None:
         StartupError: The node failed to start or hit a fatal error.
     """
     loop = asyncio.get_running_loop()
-    if os.name == "posix":  # before the imports, which take a while
+    # Install the handler before the slow imports below, because an unhandled SIGHUP would end the process.
+    if os.name == "posix":
         loop.add_signal_handler(signal.SIGHUP, reopen_log_files)
 
     from kvserver.server import Server
@@ -427,16 +431,20 @@ def main(argv: Sequence[str] | None = None) -> int:
         log.warning("--data-dir is not set; deriving it from --name", extra={"data-dir": str(config.data_path)})
     raise_descriptor_limit()
     if sys.stderr is not None and sys.stderr is sys.__stderr__:
-        faulthandler.enable()  # a crash in a C library, as when memory runs out, leaves the stacks on stderr
+        # Print the Python stacks to stderr if a C library crashes, as one may when memory runs out.
+        faulthandler.enable()
     try:
         received = run_on_fastest_loop(serve(config))
-    except MemberRemovedError as error:  # exit with 0, as etcd does, so that supervisors do not restart it
+    except MemberRemovedError as error:
+        # A removed member exits with 0, as in etcd, so that a supervisor does not restart it.
         log.warning("the member is shutting down", extra={"reason": str(error)})
         return 0
     except StartupError as error:
         log.critical("failed to start or keep running", extra={"error": str(error)})
         return EXIT_FAILURE
-    except OSError as error:  # an environment problem, not a bug: wrong file type, permissions, full disk
+    except OSError as error:
+        # This is a problem with the environment, such as permissions or a full disk, so it is logged without a
+        # traceback.
         log.critical("failed to start or keep running", extra={"error": str(error)})
         return EXIT_FAILURE
     except KeyboardInterrupt:

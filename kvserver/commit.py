@@ -14,10 +14,13 @@ def commit() -> str:
     package = Path(__file__).resolve().parent
     if (package / STAMP).exists():
         return (package / STAMP).read_text().strip()
-    if not (package.parent / ".git").exists():  # git would search upwards and find the enclosing project
+    # Run git only in this project's own checkout. Elsewhere, git would search upwards and report an enclosing project's
+    # commit.
+    if not (package.parent / ".git").exists():
         return ""
     command = ["git", "describe", "--always", "--dirty", "--exclude=*"]
     try:
         return subprocess.run(command, cwd=package, capture_output=True, text=True, check=True).stdout.strip()
-    except (OSError, subprocess.CalledProcessError):  # no git, or another user's checkout
+    except (OSError, subprocess.CalledProcessError):
+        # Git may not be installed, or may refuse to read a checkout that another user owns.
         return ""

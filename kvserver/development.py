@@ -74,7 +74,8 @@ def choose_places(size: int, client_port_base: int | None, secure: bool = False)
     if client_port_base is not None:
         ports = list(range(client_port_base, client_port_base + 2 * size))
     else:
-        with ExitStack() as stack:  # keep all sockets open until the end, so that no port repeats
+        # Keep all sockets open until every port has been chosen, so that no port is chosen twice.
+        with ExitStack() as stack:
             probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2 * size)]
             ports = [probe.getsockname()[1] for probe in probes]
     return [Place(f"m{number + 1}", ports[number], ports[size + number], secure) for number in range(size)]
@@ -332,7 +333,8 @@ def main(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     if options.flags and not options.flags[0].startswith("-"):
         parser.error(f"{options.flags[0]!r} is not a flag; set the number of members with --size")
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # so that an interrupted start cleans up
+    # Make Ctrl-C raise KeyboardInterrupt, so that an interrupted start runs the cleanup below.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     directory: Path | None = options.data_dir
     own = Path(tempfile.mkdtemp(prefix="kvserver-cluster-")) if directory is None else None
     try:

@@ -296,7 +296,8 @@ def _line(name: str, labels: str, value: float) -> str:
     return f"{name}{labels} {int(value) if float(value).is_integer() else float(value)!r}"
 
 
-@lru_cache(maxsize=10_000)  # hundreds of samples have labels, which rarely change
+# The result is cached, because hundreds of samples have labels, and the labels rarely change.
+@lru_cache(maxsize=10_000)
 def _labels(names: tuple[str, ...], values: tuple[str, ...]) -> str:
     """Return a sample's labels in Go's order: by name, a bucket's bound last.
 
@@ -325,7 +326,8 @@ def _constants() -> Mapping[str, Value]:
 def _descriptors() -> Mapping[str, Value]:
     try:
         import resource
-    except ImportError:  # not on Windows
+    except ImportError:
+        # Windows has no `resource` module.
         return {}
     values: dict[str, Value] = {"os_fd_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0]}
     try:

@@ -157,7 +157,8 @@ class ResponseBudget:
         return not self._waiters and self._fits(size)
 
     def _fits(self, size: int) -> bool:
-        # A huge response does not wait for a total of zero, which a busy server never reaches.
+        # A huge response needs only three quarters of the capacity to be free. Otherwise it would wait for a usage of
+        # zero, which a busy server never reaches.
         needed = min(size, self.capacity_bytes * 3 // 4)
         return self.used_bytes + needed <= self.capacity_bytes
 
@@ -242,7 +243,8 @@ class ResponseBudget:
         for charge in sorted(stalled, key=attrgetter("size"), reverse=True):
             if self._fits(wanted):
                 return
-            if charge.evict is not None and charge.size:  # one eviction can end several charges
+            # Skip a charge that is already empty, because an earlier eviction can release several charges.
+            if charge.evict is not None and charge.size:
                 self.evictions += 1
                 charge.evict()
                 charge.release()

@@ -10,14 +10,16 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:  # the tests import this module without Sphinx
+# Sphinx is imported only for type checking, because the tests import this module without it.
+if TYPE_CHECKING:
     from sphinx.application import Sphinx
     from sphinx.util.typing import ExtensionMetadata
 
 LABEL = r"# (?P<label>Terminal \d|\w+\.py)(?: \((?P<form>\w+)\))?\n"
 LABELLED = re.compile(rf"^```(?P<language>\w+)\n{LABEL}(?P<code>.*?)^```$", re.MULTILINE | re.DOTALL)
 
-# The comments that the tests read must be directly above their block, so they come after the highlight.
+# Other HTML comments may stand between the highlight comment and its code block. The documentation tests read those,
+# and need them directly above the block.
 BLOCK = re.compile(
     r"^(?:<!-- highlight: (?P<highlight>[^\n]+) -->\n(?:<!--[^\n]*-->\n|\n)*)?"
     rf"```(?P<language>\w+)\n(?:{LABEL})?(?P<code>.*?)^```$",
@@ -34,7 +36,8 @@ def highlighted_lines(code: str, texts: list[str]) -> list[int]:
 
 
 def to_directive(block: re.Match[str]) -> str:
-    code = block["code"].lstrip("\n")  # the directive drops these lines too, which would shift the highlights
+    # Strip leading blank lines before numbering the highlights, because the code-block directive drops them too.
+    code = block["code"].lstrip("\n")
     options = ""
     if block["label"]:
         options += f":caption: {block['label']}\n"
@@ -46,7 +49,8 @@ def to_directive(block: re.Match[str]) -> str:
     directive = f"```{{code-block}} {block['language']}\n{options}\n{code}```"
     if not block["form"]:
         return directive
-    tab_options = ":new-set:\n" if block["form"] == "blocking" else ""  # or the tabs of adjacent files would merge
+    # Start a new tab set at each file's first tab. Otherwise the tabs of adjacent files would merge.
+    tab_options = ":new-set:\n" if block["form"] == "blocking" else ""
     return f"````{{tab}} {block['form']}\n{tab_options}{directive}\n````"
 
 

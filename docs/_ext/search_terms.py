@@ -54,7 +54,8 @@ def add_message_phrases(app: Sphinx, page: str, *details: object) -> None:
         return
     messages = app.env.get_doctree("reference/messages").findall(nodes.literal)
     phrases = sorted({phrase.strip() for message in messages for phrase in message.astext().split("…")})
-    array = json.dumps(phrases).replace("<", r"\u003c")  # no text may end the script element
+    # Escape "<", so that a message that contains "</script>" cannot end the script element.
+    array = json.dumps(phrases).replace("<", r"\u003c")
     app.add_js_file(None, body=f"const MESSAGE_PHRASES = {array};")
 
 
