@@ -57,7 +57,9 @@ class AtomicFile:
         try:
             # Rename while the file is still open and locked, so that no other writer deletes it as a leftover.
             os.replace(self._temporary, self._path)
-        except OSError:  # Windows cannot rename an open file, nor can some folders that it shares with other systems.
+        except OSError:
+            # Retry with the file closed. An open file cannot be renamed on Windows, or in some folders that a Windows
+            # host shares with other systems.
             self.file.close()
             os.replace(self._temporary, self._path)
         disk_sync.sync_directory_if_possible(os.path.dirname(self._path) or os.curdir)

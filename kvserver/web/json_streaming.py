@@ -141,7 +141,8 @@ class _Reader:
 
 def _message(codec: Codec, reader: _Reader, size: int) -> Slices:
     """Encode the next ``size`` bytes as a JSON object."""
-    written: dict[str, list[bytes]] = {}  # each field's values, each preceded by a comma
+    # This maps each field's name to its encoded values, each of which is preceded by a comma.
+    written: dict[str, list[bytes]] = {}
 
     def keep(name: str, pieces: list[bytes]) -> None:
         if is_repeated(codec.descriptor.fields_by_name[name]):
