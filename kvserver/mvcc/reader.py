@@ -144,8 +144,7 @@ class RangeReader:
             if others := take(changes.existed if caught_up else store._deleted, start, end, size):
                 keys = sorted(dict.fromkeys(keys + others), reverse=backwards)[:size]
             # Fast path: no key has changed since the revision being read, so the current records can be returned
-            # The 1,000-key range benchmark covers this path.
-            # directly.
+            # directly. The 1,000-key range benchmark covers this path.
             if caught_up and not changes.keys:
                 yield list(map(store._live.__getitem__, keys))
             elif caught_up:
