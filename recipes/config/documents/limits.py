@@ -60,7 +60,8 @@ def _count_values(node: yaml.Node, counts: dict[yaml.Node, int]) -> int:
     if node not in counts:
         count = 1
         if isinstance(node, yaml.MappingNode):
-            for name, value in node.value:  # A name and its value count as one.
+            # A name and its value together count as one value, hence the subtraction.
+            for name, value in node.value:
                 count += _count_values(name, counts) + _count_values(value, counts) - 1
         elif isinstance(node, yaml.SequenceNode):
             for item in node.value:

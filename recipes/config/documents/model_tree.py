@@ -51,7 +51,8 @@ def _declared(name: str, info: FieldInfo) -> DeclaredField:
     alias = info.validation_alias
     choices = alias.choices if isinstance(alias, pydantic.AliasChoices) else [alias]
     key = next((choice for choice in choices if isinstance(choice, str)), name)
-    is_derived = getattr(info, "default_factory_takes_validated_data", False)  # from pydantic 2.10 on
+    # This attribute exists only since pydantic 2.10.
+    is_derived = getattr(info, "default_factory_takes_validated_data", False)
     factory = cast("Callable[[], object] | None", None if is_derived else info.default_factory)
     return DeclaredField(key, info.is_required(), factory)
 
@@ -82,10 +83,11 @@ def with_parts(value: T, parts: Mapping[Any, object]) -> T:
         if name in items:
             items[name] = part
         elif isinstance(result, pydantic.BaseModel):
-            # A deprecated field has a descriptor that rejects even object.__setattr__.
+            # Write to `__dict__`, because a deprecated field has a descriptor that rejects even `object.__setattr__`.
             vars(result)[name] = part
         else:
-            object.__setattr__(result, name, part)  # the dataclass may be frozen
+            # A plain assignment would fail on a frozen dataclass.
+            object.__setattr__(result, name, part)
     return result
 
 
@@ -110,5 +112,7 @@ def is_volatile(field: DeclaredField) -> bool:
     """Return whether a field's default factory returns another value at each call."""
     try:
         return field.factory is not None and bool(field.factory() != field.factory())
-    except Exception:  # the application passed a value instead, for example for a missing environment variable
+    except Exception:
+        # A factory can fail, for example for a missing environment variable. The application has then passed a value
+        # itself.
         return False

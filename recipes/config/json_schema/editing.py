@@ -166,7 +166,7 @@ def parse_value(text: str, rules: list[Schema], stored: Json) -> Json:
         parsed = cast(Json, json.loads(text, parse_constant=str, parse_float=str if holds_text else float))
     except ValueError:
         return text
-    # A Decimal or an ID takes both numbers and text, and a float would lose digits of it.
+    # Keep the text if the field accepts text and a float would change its digits, as for a Decimal or an ID.
     takes_text = any(one.get("type") == "string" and not {"enum", "const", "format"} & one.keys() for one in rules)
     return text if takes_text and isinstance(parsed, float) and json.dumps(parsed) != text else parsed
 
@@ -226,7 +226,7 @@ def is_same_data(one: Json, other: Json) -> bool:
     """
 
     def values(plain: Json) -> dict[Path, object]:
-        # The type also tells YAML's no from "no".
+        # The type is compared too, because it distinguishes YAML's unquoted no from the string "no".
         return {
             path: (type(value), None if isinstance(value, dict | list) else repr(value)) for path, value in walk(plain)
         }

@@ -181,7 +181,8 @@ class FieldType:
     variants: Sequence[_Variant] = ()
     discriminators: Sequence[Json] = ()
 
-    # The types of declared fields are kept. Those of a mapping's entries are not, since their names are unbounded.
+    # This caches the types of declared fields. Those of a mapping's entries are not cached, because their names are
+    # unbounded.
     _field_types: dict[tuple[str, bool], FieldType] = dataclass_field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -233,7 +234,7 @@ class FieldType:
         """Return whether any variant has a keyword with the value true."""
         return any(one.has_mark(mark) for one in self.variants)
 
-    # names
+    # Resolving field names and aliases
 
     def reads(self, name: str) -> bool:
         """Return whether the schema gives a name of this group a meaning, or does not describe the group."""
@@ -325,7 +326,7 @@ class FieldType:
         """Yield the fields that a group sets, with the paths from which the model reads them."""
         for field in (field for variant in self._groups for field in variant.fields):
             marks = as_object(field.rules)
-            # An older schema does not say which names the model accepts, or which it tries first.
+            # An older schema does not say which of a field's aliases the model accepts, or which it tries first.
             is_known = ACCEPTED_MARK in marks or ALIASES_MARK not in marks
             if is_known and (path := field.path_in(group)):
                 yield field, path
@@ -349,7 +350,8 @@ class FieldType:
         """Return the declared name that is most like an unknown one, or ""."""
         candidates = self._main_names
         if len(candidates) > _COMPARED_NAMES_MAX:
-            # A typo leaves the start or the end of a name intact, so the right name sorts near it in one direction.
+            # There are too many names to compare them all. A typo leaves the start or the end of a name intact, so the
+            # right name sorts near it, either as written or reversed.
             forward, backward = self._sorted_names
             candidates = {*_neighbours(name, forward), *(one[::-1] for one in _neighbours(name[::-1], backward))}
         return next(iter(difflib.get_close_matches(name, candidates, 1)), "")
@@ -358,7 +360,7 @@ class FieldType:
     def _sorted_names(self) -> tuple[list[str], list[str]]:
         return sorted(self._main_names), sorted(name[::-1] for name in self._main_names)
 
-    # validation
+    # Validating values
 
     def findings(self, value: Json, path: Path = ()) -> list[Finding]:
         """Return the rules that a value with main names breaks, in the variant that suits it best."""
@@ -394,7 +396,7 @@ class FieldType:
                 else:
                     yield from self.field(name, by_alias=False).findings(inner, (*path, name))
 
-    # unions
+    # Choosing among the variants of a union
 
     def narrowed(self, group: dict[str, Json]) -> FieldType:
         """Return the type without the variants that a group's tags rule out, unless they rule out all."""
@@ -405,7 +407,8 @@ class FieldType:
         if len(self._groups) < 2:
             return False
         if not self._matching_tags(weak):
-            # This may be a typo, which the model must get to reject, unless the stronger group overrides the tag.
+            # The weaker group's tag matches no variant, which may be a typo. Ignore that tag unless the stronger group
+            # overrides it, so that it stays in the merged data and the model rejects it.
             weak = {name: value for name, value in weak.items() if name in strong}
         return not set(self._chosen_by(weak)) & set(self._chosen_by(strong))
 
@@ -417,7 +420,8 @@ class FieldType:
         """Return the fields of the weaker group that its own variant does not declare, so they outlast that variant."""
         chosen = self._chosen_by(strong)
         replaced = self._chosen_by(weak) or [one for one in self._groups if one not in chosen]
-        # Unless tags choose the variant, the fields of a third one could change that choice.
+        # Keep the fields of all variants only if a tag decides the variant. Otherwise the fields of a third variant
+        # could change which one the model chooses.
         heirs = self._groups if len(self._matching_tags(strong)) == 1 else chosen
         return {
             name: value
@@ -500,7 +504,7 @@ class FieldType:
     def _is_closed(self) -> bool:
         return not any(one.allows_other_names for one in self._groups)
 
-    # references
+    # Resolving references and nested types
 
     def inner(self, schemas: Sequence[Json]) -> FieldType:
         """Return the type of a value inside this one, given the schemas that it may match."""

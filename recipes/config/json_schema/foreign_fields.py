@@ -44,7 +44,8 @@ def withheld_fields(
     def values_of(result: T | Exception) -> Values | Exception:
         try:
             return result if isinstance(result, Exception) else own_values(result)
-        except Exception as error:  # A serializer can raise anything.
+        except Exception as error:
+            # The application's serializer can raise any exception.
             return error
 
     def outcome(withheld: Iterable[Path]) -> Values | Exception:
@@ -53,14 +54,15 @@ def withheld_fields(
     complete = values_of(validated)
     reference = outcome(foreign)
     if isinstance(reference, Exception):
-        # A crash on another service's field would hide the error that the operator has to correct.
+        # The data is invalid even without the other services' fields. If the model crashes on those fields, withhold
+        # them, so that the operator sees the validation error that has to be corrected.
         has_crashed = not isinstance(complete, dict | pydantic.ValidationError)
         is_informative = isinstance(reference, pydantic.ValidationError)
         return dict.fromkeys(foreign, _REJECTED) if has_crashed and is_informative else {}
     if complete == reference:
         return {}
 
-    # A value that differs between two runs, such as a salted hash, shows nothing.
+    # Validate a second time, and ignore the values that differ between the runs, such as a salted hash.
     repeated = outcome(foreign)
     stable = {path: one for path, one in reference.items() if isinstance(repeated, dict) and repeated.get(path) == one}
 

@@ -144,7 +144,8 @@ class Redactor:
             plain = read_document(document, format)
         except ValueError:
             return None
-        if not isinstance(plain, dict | list):  # such as prose, which YAML reads as one string
+        # A document without fields, such as prose that YAML reads as one string, counts as secret as a whole.
+        if not isinstance(plain, dict | list):
             return _Secrets(plain, {()}, set())
         names = {field_name(path).casefold() for path in self.paths} - {""}
         paths = (*self.paths, *self._misplaced(plain, names))
@@ -156,7 +157,8 @@ class Redactor:
             if _is_inside(path, places) and type(value) is not bool and isinstance(value, str | int | float):
                 texts.add(str(value))
             joined = re.fullmatch(r"(.+?)[:=](.+)", path[-1]) if path else None
-            if joined and joined[1].casefold() in names:  # without a space, YAML reads {pin:12} as a name
+            # If the space after the colon is missing, YAML reads {pin:12} as one name, which then contains the secret.
+            if joined and joined[1].casefold() in names:
                 texts.add(joined[2])
         places.update(_copies(plain, texts))
         for _, value in walk(plain):
@@ -184,7 +186,8 @@ def without_secrets(text: str, secrets: Iterable[str]) -> str:
     texts = set(secrets)
     for secret in list(texts):
         texts.update(url_passwords(secret))
-        # The traceback of an exception group indents each line of a secret such as a private key.
+        # Also hide each line of a multi-line secret such as a private key, because the traceback of an exception group
+        # indents the lines.
         texts.update(line for line in secret.splitlines() if len(line) >= COPY_CHARS_MIN)
     return _Secrets(None, set(), texts - {""}).scrub(text)
 
@@ -227,13 +230,15 @@ class _Secrets:
         return hide(self.plain, ())
 
     def _name(self, name: str) -> str:
-        # Masking an ordinary name would give away a weak secret that happens to equal it.
+        # Only a name with ":" or "=" can contain a value. Masking an ordinary name would give away a weak secret that
+        # happens to equal it.
         return self._replace(name) if re.search("[:=]", name) else name
 
     def scrub(self, message: str) -> str:
         """Return a message without secret values."""
         place, _, text = message.partition(": ")
-        if " YAML 1.1 " in text or " is read as " in text:  # these notes also give the value in other notations
+        # Notes on ambiguous YAML scalars also show the value in other notations, so the whole note is replaced.
+        if " YAML 1.1 " in text or " is read as " in text:
             hidden = (".".join(path) + "." for path in self._places)
             if f"{place}.".startswith(tuple(hidden)):
                 return f"{place}: the secret is ambiguous in YAML: quote it, or write a plain number"
@@ -249,7 +254,8 @@ def _copies(plain: Json, secrets: Iterable[str]) -> Iterator[Path]:
     >>> list(_copies({"key": "s3cret", "start": "s3cret!", "end": "a s3cret", "short": "pin"}, ["s3cret", "pin"]))
     [('key',), ('start',), ('end',)]
     """
-    # Searching each value for each secret would take quadratic time if every entry of a mapping has its own secret.
+    # Index the secrets by their first characters. Searching each value for each secret would take quadratic time if
+    # every entry of a mapping has its own secret.
     by_prefix: dict[str, set[str]] = {}
     for secret in secrets:
         if len(secret) >= COPY_CHARS_MIN:
@@ -266,7 +272,8 @@ def _copies(plain: Json, secrets: Iterable[str]) -> Iterator[Path]:
 
 
 def _has_url_password(document: str, format: DocumentFormat) -> bool:
-    if format == "json":  # which may escape slashes, and has no spaces to end a URL
+    # JSON is parsed first, because its text may escape slashes, and may have no spaces that end a URL.
+    if format == "json":
         with suppress(ValueError, RecursionError):
             return any(url_passwords(value) for _, value in walk(json.loads(document)) if isinstance(value, str))
     return bool(url_passwords(document))
@@ -313,7 +320,8 @@ def _restored(edited: Json, shown: Json, stored: Json, path: Path) -> Json:
     """Replace the placeholders in ``edited``, which was edited from ``shown``, the rendering of ``stored``."""
     if not any(_has_placeholder(value) for _, value in walk(edited)):
         return edited
-    if repr(edited) == repr(shown):  # unlike ==, this tells 1 from true
+    # The reprs are compared, because `==` takes 1 and True for equal.
+    if repr(edited) == repr(shown):
         return stored
     if _has_placeholder(edited):
         raise ValueError(f"{'.'.join(path)}: it is unclear which secret {HIDDEN} stands for: enter the value")
@@ -322,7 +330,8 @@ def _restored(edited: Json, shown: Json, stored: Json, path: Path) -> Json:
         real = stored if isinstance(stored, dict) else {}
         return {name: _restored(one, visible.get(name), real.get(name), (*path, name)) for name, one in edited.items()}
     if isinstance(edited, list):
-        # Items may have moved, so only one that is unchanged and unlike all others identifies its secrets.
+        # List items may have moved. So an item gets its stored secrets back only if it is unchanged and looks unlike
+        # all others.
         pairs = list(zip(shown, stored, strict=True)) if isinstance(shown, list) and isinstance(stored, list) else []
         by_rendering: dict[str, list[Json]] = {}
         for visible_item, real_item in pairs:

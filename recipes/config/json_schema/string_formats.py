@@ -100,7 +100,8 @@ def value_problem(value: Json, rules: Mapping[str, Json]) -> str | None:
     """Return the first error of a value itself, not of its children, or None."""
     kind = str(rules.get("type"))
     if kind == "string" and "format" in rules and isinstance(value, int | float):
-        return None  # a time or a duration may be a number of seconds
+        # A formatted string such as a time or a duration may also be given as a number of seconds.
+        return None
     if rules.get("format") == "time" and isinstance(value, str) and re.match(r"\d:\d\d", value):
         return "should have two digits for the hour, as in 09:30"
     if not has_type(value, rules):

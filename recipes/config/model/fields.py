@@ -55,7 +55,8 @@ def _fields(kind: object) -> dict[str, object] | None:
     if dataclasses.is_dataclass(kind):
         try:
             hints = typing.get_type_hints(kind)
-        except NameError:  # a type imported only under TYPE_CHECKING
+        except NameError:
+            # An annotation may name a type that is imported only under TYPE_CHECKING.
             hints = {}
         return {field.name: hints.get(field.name) for field in dataclasses.fields(kind)}
     return None

@@ -33,7 +33,7 @@ def _eq_owner(kind: Any) -> Any:
     return next(base for base in kind.__mro__ if "__eq__" in vars(base))
 
 
-# The entry "object" covers whatever is compared by identity, such as an enum.
+# `object` stands for all types that are compared by identity, such as enums.
 _BUILTIN_SCALARS = (object, NoneType, str, bytes, int, float)
 _LIBRARY_SCALARS = (Decimal, date, datetime, time, timedelta, UUID, PurePath, Pattern)
 _ADDRESSES = (IPv4Address, IPv4Network, IPv6Address, IPv6Network)

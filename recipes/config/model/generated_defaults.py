@@ -31,8 +31,11 @@ class _ItemIds:
     """Identifies the items of one stored list, so that a generated value moves with its item."""
 
     def __init__(self) -> None:
-        self._by_digest: dict[int, int] = {}  # also of earlier lists: the last one may have been only a draft
-        self._last: list[tuple[int, int]] = []  # each item's digest and ID
+        # This maps the digests of items to their IDs. It keeps those of earlier lists too, because the last list may
+        # have been only a draft.
+        self._by_digest: dict[int, int] = {}
+        # This has the digest and the ID of each item in the last list.
+        self._last: list[tuple[int, int]] = []
         self._unused = count()
 
     def of(self, items: list[Json]) -> list[int]:
@@ -91,7 +94,8 @@ class GeneratedDefaults:
             return restored
         try:
             revalidated = validate(completed)
-        except Exception:  # defaults are not validated, so they need not be valid input
+        except Exception:
+            # pydantic does not validate defaults, so a remembered default may be invalid as input.
             return restored
         return self._restored(model, editable_copy(plain), (), revalidated)
 
@@ -112,7 +116,8 @@ class GeneratedDefaults:
             new = self._restored(part, inner, place, targets.get(name))
             if field is not None and key not in stored and _is_generated(value, name, field):
                 is_plain_group = field.factory is type(part) and bool(declared_fields(part))
-                if not is_plain_group:  # whose fields were restored one by one
+                # A nested model that is its own factory is skipped, because its fields were restored one by one above.
+                if not is_plain_group:
                     new = self._values.setdefault(place, new)
                 if new != part:
                     self._complete(plain, key, new)
@@ -122,7 +127,8 @@ class GeneratedDefaults:
 
     def _complete(self, plain: Json, key: str, value: object) -> None:
         if isinstance(plain, dict):
-            with suppress(ValueError):  # no document can hold such a value, so it is only assigned
+            # A value that cannot be serialized is left out of the document. It is still assigned to the model.
+            with suppress(ValueError):
                 plain[key] = self._dump(value)
 
 
@@ -136,4 +142,6 @@ def _is_generated(owner: object, name: str, field: DeclaredField) -> bool:
         value = vars(owner).get(name)
         if parts_of(value) is None and isinstance(value, Hashable):
             return True
-    return is_volatile(field)  # a validator may have filled a container in place
+    # A validator may have filled a container in place, so the value counts as generated only if the factory's results
+    # vary.
+    return is_volatile(field)

@@ -44,7 +44,8 @@ def input_fields(core_schema: Mapping[str, Any]) -> InputFields:
     }
     for kind, schema in schemas.items():
         inner = schema["schema"]
-        while "fields" not in inner and "schema" in inner:  # A validator wraps the fields.
+        # A model validator wraps the schema that has the fields, so unwrap it.
+        while "fields" not in inner and "schema" in inner:
             inner = inner["schema"]
         fields = inner.get("fields", {})
         named = fields if isinstance(fields, dict) else {one["name"]: one for one in fields}
@@ -81,6 +82,7 @@ def _field(name: str, field: Mapping[str, Any], config: Mapping[str, Any], const
     if factory in constants:
         try:
             default, factory = factory(), None
-        except Exception:  # The class needs something that this process lacks, so the field has no usable default.
+        except Exception:
+            # The factory needs something that this process lacks, so the field has no usable default.
             is_required = True
     return InputField(tuple(paths) or ((name,),), dump_key, default, factory, is_required)

@@ -137,7 +137,7 @@ def _children(node: Leaf) -> list[Leaf] | None:
     """Return the parts of a value, or None if it has none."""
     value = node.value
     if isinstance(value, SecretStr | SecretBytes | Secret):
-        # This is pydantic's own method, which all three classes share, and not that of a subclass.
+        # Call pydantic's own method, which works for all three classes, because a subclass may override it.
         content = Secret.get_secret_value(cast("Secret[object]", value))
         return [node._replace(value=content, secrets=_ALL_SECRET, holder=value)]
     if isinstance(value, Enum):

@@ -39,7 +39,7 @@ def rebased(
     if not is_model(value) and (_is_same(value, old) or is_outdated(value, path)):
         replacement: T = new
         return replacement
-    # The items of a list may have moved, so their indexes do not identify them.
+    # Lists are not merged, because their items may have moved, so that indexes do not identify them.
     if type(value) is not type(new) or isinstance(value, list | tuple):
         return value
     fields = declared_fields(value)

@@ -54,7 +54,8 @@ class LenientSchemaGenerator(GenerateJsonSchema):
             self._class_config = outer_config
         if not _is_parser(schema) and not _converts_input(schema, outer_config):
             return rules
-        if "ref" in schema and "$ref" in rules:  # Other fields of this type refer to the same definition.
+        # Mark the shared definition, so that the other fields of this type get the mark too.
+        if "ref" in schema and "$ref" in rules:
             definition = self.get_schema_from_definitions(rules["$ref"])
             if definition is not None:
                 definition[PARSED_MARK] = True
@@ -133,7 +134,9 @@ class SharedSchemaGenerator(LenientSchemaGenerator):
         factory: Any = schema.get("default_factory")
         try:
             default = schema.get("default") if factory is None else factory()
-        except Exception:  # it needs the other fields, or something that this process lacks
+        except Exception:
+            # The factory needs the other fields' values, or something that this process lacks. So the default is
+            # unknown.
             return {**rules, PRESETS_MARK: [WHOLE]}
         description = describe_default(default, self._declared)
         if digests := entry_digests(default, self._declared):

@@ -26,7 +26,8 @@ _DECLARATIVE = frozenset((*_SCALARS, *_CLASSES, *_WRAPPERS))
 _INNER_SCHEMAS = ("schema", "items_schema", "keys_schema", "values_schema", "extras_schema", "extras_keys_schema")
 
 _PLAIN_TYPES = (type(None), bool, int, float, str, bytes, date, time, datetime, timedelta)
-_DEFAULT_DEPTH_MAX = 10  # A default may contain itself.
+# The depth is limited, because a default may contain itself.
+_DEFAULT_DEPTH_MAX = 10
 
 
 def is_quick(values: Iterable[bytes], format: DocumentFormat | None) -> bool:

@@ -63,7 +63,8 @@ class Recollection:
         except ClientError as error:
             if error.code != Code.PERMISSION_DENIED:
                 raise
-            # The role may not cover the reports, but the response to any read identifies the store.
+            # The role may not cover the report keys. Read the document instead, because any response identifies the
+            # store.
             result = await client.range(self._store._head, prefix=self._store._format is None, count_only=True)
         self._mark = store_mark(result)
         self.has_read = True
@@ -86,7 +87,7 @@ class Recollection:
         for known in (self.record, self._stored):
             if known.active == active.version:
                 record = record.merged(known)
-        # After the store was emptied, any new document is a deliberate replacement.
+        # After the store was emptied, a new document is a deliberate replacement, and not a sign of lost data.
         is_replacement = self.record.has_vanished and bool(active.raw)
         if not is_replacement and await self._is_lost(self._last, active):
             loss = LastGood(active.version, lost=self._last.version, reverted=self._changed(self._last.raw, active.raw))
@@ -100,7 +101,8 @@ class Recollection:
     async def _is_lost(self, last: Candidate, active: Candidate) -> bool:
         if not last.raw or active.version > last.version or active.raw == last.raw:
             return False
-        # Only a deletion lowers the version within one store: that of the document, or of some keys of a tree.
+        # Within one store, only a deletion of the document or of some of its keys lowers the version. So any new
+        # content at a lower version means that the store has lost the last one.
         if not active.raw.items() <= last.raw.items():
             return True
         try:
@@ -111,7 +113,8 @@ class Recollection:
         except ClientError as error:
             if error.code != Code.OUT_OF_RANGE:
                 raise
-            return True  # This store has not reached that revision yet.
+            # This store has not reached the last version's revision, so it has lost that version.
+            return True
         return not last.raw.items() <= {item.raw_key[len(self._store._head) :]: item.value for item in past}.items()
 
     def _changed(self, old: Raw, new: Raw) -> tuple[str, ...]:
@@ -142,5 +145,6 @@ class Recollection:
 def _decode_mark(item: kv_pb2.KeyValue | None) -> StoreMark:
     try:
         return StoreMark() if item is None else StoreMark(*map(int, json.loads(item.value)))
-    except (ValueError, TypeError):  # The cache file was edited.
+    except (ValueError, TypeError):
+        # The value can be malformed if the cache file was edited.
         return StoreMark()

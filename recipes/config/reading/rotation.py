@@ -34,7 +34,8 @@ class Rotation(Generic[Model]):
         self._files = loader.binding.files
         self._polled: Stamp | None = None
         self._settled = Reading(None, {})
-        self._paths: frozenset[str] = frozenset()  # of all files so far
+        # These are the paths of all secret files that have been seen so far.
+        self._paths: frozenset[str] = frozenset()
         self.rejection = ""
 
     @property
@@ -93,7 +94,7 @@ class Rotation(Generic[Model]):
         if pending:
             reasons.append(f"the file of {', '.join(field.name for field in pending)} is invalid: {error}")
 
-        # A file may go if the settings do not depend on it, as when a document overrides it.
+        # Accept a missing or empty file only if the settings do not depend on it, as when a document overrides it.
         upcoming = self._load(accepted, newest) if lost else in_use
         needed = in_use if isinstance(upcoming, Invalid) else upcoming
         for field in lost:
@@ -108,7 +109,8 @@ class Rotation(Generic[Model]):
     def _is_lost(self, path: Path, old: Json, new: Json) -> bool:
         """Return whether the file of a field, or that of one of its parts, is missing or empty."""
         if not (isinstance(old, dict) and isinstance(new, dict)):
-            # A part without a file of its own is an entry in a JSON file, which may be removed on purpose.
+            # A nested value that never had its own file is an entry in a JSON file, and may have been removed on
+            # purpose.
             return new == "" and (len(path) == 1 or self._has_had_file(path))
         changed = (name for name in old if old[name] != new.get(name))
         return any(self._is_lost((*path, name), old[name], new.get(name, "")) for name in changed)

@@ -78,7 +78,8 @@ class Selection(Generic[Model]):
         self._applied = applied
         self._offers = offers
         self._layers = range(len(offers))
-        self._versions: list[list[Candidate]] = [[] for _ in offers]  # as far as they have been read
+        # These are the versions of each layer that have been read from its offer so far.
+        self._versions: list[list[Candidate]] = [[] for _ in offers]
         self._results: dict[Combination, LoadedConfig[Model] | Invalid] = {}
         self.choices: list[Choice] = []
 
@@ -111,7 +112,8 @@ class Selection(Generic[Model]):
                 if layer == result.layer or result.depends_on_others:
                     following = _with(combination, layer, combination[layer] + 1)
                     heapq.heappush(queue, (self._rank(following), following))
-            await asyncio.sleep(0)  # validators may run on the event loop, which also renews leases
+            # Yield between attempts, because validators may run on the event loop, which also has to renew leases.
+            await asyncio.sleep(0)
         return None
 
     def _rank(self, combination: Combination) -> _Rank:

@@ -46,7 +46,8 @@ async def _user_of(layer: Layer, state: Stored, service: str) -> Report | None:
             try:
                 if report.named_lease:
                     await layer.store._client.lease_ttl(report.named_lease)
-            except LeaseNotFoundError:  # The process was killed.
+            except LeaseNotFoundError:
+                # The record's lease has expired, so its process is no longer running.
                 continue
             return report
     return None
@@ -77,7 +78,8 @@ def start_error(
         if not state.is_reachable:
             error.add_note(f"The cluster is unreachable, so {version} came from the cache file.")
             continue
-        # The stored schema may be that of another release, which would refuse the correction.
+        # The commands use --unchecked, because the stored schema may be another release's, which would reject the
+        # correction.
         edit = layer.problems.command("set", "FIELD=VALUE", flags=["--unchecked"])
         publish = layer.problems.command("publish", "FILE", flags=["--unchecked"])
         commands = f"`{edit}` or `{publish}`" if invalid.depends_on_others else f"`{publish}`"
@@ -90,7 +92,7 @@ async def note_missing_grant(error: ConfigInvalidError, layer: Layer) -> None:
     client = layer.store._client
     key = last_good_key(layer.key)
     try:
-        # The comparison never holds, but the server checks the permissions of both branches.
+        # This txn only tests permissions. Its condition is never true, but the server checks both branches anyway.
         await client.txn(when=[Version(key) < 0], then=[Get(key), Put(key, ""), Get(layer.key + HISTORY, prefix=True)])
     except ClientError as failure:
         if failure.code == Code.PERMISSION_DENIED:

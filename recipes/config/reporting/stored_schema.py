@@ -31,7 +31,9 @@ async def store_schema(client: Client, key: str, own: dict[str, Json]) -> None:
         item = await client.get(schema_key(key))
         stored = decode_schema(item)
         schema = merged_schema(own, stored)
-        if len(dependents_in(schema)) > 1:  # an edit of a base must keep the defaults of its other readers too
+        # Several configurations share this base. Keep the stored marks on their defaults, which an edit must preserve
+        # too.
+        if len(dependents_in(schema)) > 1:
             _add_presets(schema, stored)
         writes = _replace(key, item, schema)
         if not writes or await client.txn(when=[is_still(schema_key(key), item)], then=writes):
@@ -81,9 +83,12 @@ def merged_schema(own: dict[str, Json], stored: dict[str, Json]) -> dict[str, Js
     stored_definitions = stored.get("$defs")
     if others and isinstance(definitions, dict) and isinstance(stored_definitions, dict):
         merged["$defs"] = copy.deepcopy(stored_definitions) | definitions
-    if not own.get(PRESETS_MARK) and stored.get(PRESETS_MARK):  # such as a script that passes no default
+    # Keep the stored description of `default=` if this process has none, as in a script that passes no default.
+    if not own.get(PRESETS_MARK) and stored.get(PRESETS_MARK):
         merged[PRESETS_MARK] = stored[PRESETS_MARK]
-    if BASES_MARK in stored:  # the contribution to a base says nothing about the bases of that key's own readers
+    # Keep the stored list of bases if this schema has none. A process that reads this key only as a base does not know
+    # the key's own bases.
+    if BASES_MARK in stored:
         merged.setdefault(BASES_MARK, stored[BASES_MARK])
     if dependents := dependents_in(stored) | dependents_in(own):
         merged[DEPENDENTS_MARK] = dict(sorted(dependents.items()))
@@ -103,7 +108,8 @@ def _rebuilt(
         schema = merged_schema(model, schema)
     for model in running:
         _add_presets(schema, model)
-        if model.get(BASES_MARK):  # they matter to editors as long as any release reads them
+        # Editors need the list of bases for as long as any running release reads them.
+        if model.get(BASES_MARK):
             schema[BASES_MARK] = model[BASES_MARK]
     return with_secrets_of(schema, stored)
 

@@ -51,7 +51,8 @@ def edit_in_place(stored: str, wanted: str, format: DocumentFormat) -> str | Non
     """
     new = read_document(wanted, format)
     text = stored
-    # The text becomes invalid if, for example, an anchor is removed while an alias remains.
+    # An edit can make the text invalid, for example by removing an anchor while an alias remains. The result is then
+    # None.
     with suppress(ValueError):
         if _is_reordered(read_document(stored, format), new, format):
             return None
@@ -102,7 +103,8 @@ def _is_reordered(old: Json, new: Json, format: DocumentFormat) -> bool:
         return False
     shared = old.keys() & new.keys()
     groups = [shared]
-    if format == "toml":  # Its tables are written after the other fields, wherever they stood.
+    # TOML writes tables after the other fields wherever they stood, so the two kinds are compared separately.
+    if format == "toml":
         groups = [
             {name for name in shared if isinstance(old[name], kind) and isinstance(new[name], kind)}
             for kind in (dict, str | int | float)
@@ -168,7 +170,8 @@ def _changes(node: Node, old: Json, new: Json) -> _Changes | None:
         return None
     changes = _Changes()
     if isinstance(old, dict) and isinstance(new, dict):
-        if not old.keys() - new.keys() <= node.children.keys():  # A merge key has supplied a field.
+        # A removed field has no place in the text if a YAML merge key has supplied it, so no local edit is possible.
+        if not old.keys() - new.keys() <= node.children.keys():
             return None
         changes.removed = [node.children[name] for name in old if name not in new]
         previous = node.children.get("<<")
@@ -209,7 +212,7 @@ class _Editor:
             return
         for child, old_value, new_value in changes.kept:
             yield from self.change(child, old_value, new_value, in_flow=node.kind == "flow")
-        # Additions wait for the next round, because they may follow something that is being removed.
+        # Additions wait for the next round, because their position may be relative to an entry that is being removed.
         if changes.removed:
             yield from self._remove(node, changes.removed)
         else:
@@ -231,7 +234,8 @@ class _Editor:
             yield _Edit(start, start, indent + comment + self._newline)
 
     def _replace(self, node: Node, value: Json, in_flow: bool) -> Iterator[_Edit]:
-        if node.statements:  # The next round adds the new value.
+        # A TOML table is removed in this round, and the next round adds the new value.
+        if node.statements:
             yield from (self._removal(*span) for span in node.statements)
             return
         text = self._in_same_quotes(node, value) or _inline(value, self._format, in_flow=in_flow)
@@ -253,7 +257,7 @@ class _Editor:
             for span in node.statements or [(node.entry, comma.end() if comma else node.end)]:
                 yield self._removal(*span)
             if parent.kind == "flow" and comma is None:
-                # This was the last entry, so the one that becomes the last loses its comma.
+                # The removed entry was the last one, so remove the comma after the entry that is now last.
                 end = max(one.end for one in set(parent.children.values()).difference(removed))
                 if comma := _COMMA.match(self._text, end):
                     yield _Edit(end, comma.end())

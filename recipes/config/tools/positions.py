@@ -24,7 +24,8 @@ _TOML_TOKEN = re.compile(
             r'"(?:[^"\\]|\\.)*+"',
             r"'[^']*'",
             r"[\[\]{},=]",
-            r"""(?:\d{4}-\d\d-\d\d (?=\d\d:))?[^\s\[\]{},="'#]+""",  # A space may separate a date from its time.
+            # This matches a bare word or value. In a date with a time, a space may separate the two.
+            r"""(?:\d{4}-\d\d-\d\d (?=\d\d:))?[^\s\[\]{},="'#]+""",
         )
     ),
     re.DOTALL,
@@ -98,7 +99,7 @@ def comments(text: str, format: DocumentFormat) -> list[re.Match[str]]:
     return found
 
 
-# JSON and TOML
+# Parsing JSON and TOML
 
 
 def _inline_value(tokens: deque[re.Match[str]], format: DocumentFormat) -> Node:
@@ -182,7 +183,7 @@ def _toml_header(tokens: deque[re.Match[str]], root: Node) -> list[Node]:
         if section[-1].kind == "tables":
             section.append(next(reversed(section[-1].children.values())))
         parent = section[-1]
-        # A table without a header of its own gets further fields in its parent's section, under dotted names.
+        # If a TOML table has no header of its own, new fields are added to its parent's section, under dotted names.
         implicit = Node("table", end=parent.end, entry=opening.start(), dotted=(*parent.dotted, name))
         section.append(parent.children.setdefault(name, implicit))
     if is_array:
@@ -195,7 +196,7 @@ def _toml_header(tokens: deque[re.Match[str]], root: Node) -> list[Node]:
     return section
 
 
-# YAML
+# Parsing YAML
 
 _YAML_EVENTS = (yaml.NodeEvent, yaml.CollectionEndEvent)
 
@@ -209,7 +210,7 @@ def _span(event: yaml.Event) -> tuple[int, int]:
 def _yaml_value(events: deque[yaml.Event], text: str) -> Node:
     first = events.popleft()
     start, end = _span(first)
-    # The span of a block scalar includes the line breaks after it.
+    # Trim the span, because that of a block scalar includes the line breaks after it.
     node = Node("value", start, start + len(text[start:end].rstrip()), start)
     if isinstance(first, yaml.ScalarEvent | yaml.CollectionStartEvent):
         node.anchor = first.anchor

@@ -73,7 +73,7 @@ async def _choose(
     config: HotConfig[Any], cached: Sequence[Snapshot | None]
 ) -> tuple[list[Stored], LoadedConfig[Any] | Invalid, list[Choice]]:
     layers = config._layers
-    # Reports are written by a task of their own, which is not started here.
+    # These objects write nothing, because the background task that stores their reports is never started here.
     reports = [Reports(config._client, one.key, one.instance.name, None, config._service) for one in layers]
     try:
         await concurrently(*map(Layer.start, layers, reports, cached))

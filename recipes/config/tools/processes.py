@@ -70,11 +70,12 @@ async def read_layer_reports(store: ConfigStore) -> LayerReports:
         return LayerReports([], [], is_denied=True)
     versions = [max((item.mod_revision for item in items), default=0) for items in (active, staged)]
     stored = {process_of(one): item for item in rejections if (one := read_refusal(store.key, item))}
-    refusals = await store.refusals() if stored else []  # Unlike the stored ones, these quote no secrets.
+    # Read the rejections again through the store, which removes any secrets from their reasons.
+    refusals = await store.refusals() if stored else []
     reports = []
     for report in read_reports(records or (), refusals, *versions):
         item = stored.get(report.process)
-        # A rejection has no lease, so it outlives the record of a killed process.
+        # A rejection has no lease, so it outlives the record of a killed process. Such a rejection is left out.
         is_orphan = item is not None and has_record(item) and records is not None and not report.items
         if not is_orphan:
             reports.append(report if item is None else report._replace(items=(*report.items, item)))
@@ -99,7 +100,8 @@ class ProcessList:
         """Return the processes by service, host and PID, without those whose lease has expired."""
         store = self._store
         own = await read_layer_reports(store)
-        # A process stores its schema before its record, so this order finds the layers of every listed process.
+        # Read the schema after the records. A process stores its schema first, so the schema then names the layers of
+        # every listed process.
         related = await read_related(store, (await store._read(None)).schema)
         others = {
             one.key: ConfigStore(store._client, one.key, format=one.format)
@@ -133,7 +135,8 @@ class ProcessList:
             raise LookupError(
                 f"PID {pid} on {host} still seems to be running: if it was killed, retry after its lease has expired"
             )
-        # In a container, a replacement often has the same host name and PID as the process that was killed.
+        # In a container, a replacement often has the same host name and PID as the killed process. So prefer the
+        # records that have not caught up with the latest version.
         killed = [one for one in unleased if one.status.state == "pending"] or unleased
         for process in killed:
             for key, report in reversed(process.reports.items()):
@@ -187,8 +190,9 @@ def _join(processes: Sequence[Process], key: str, reports: Sequence[Report]) -> 
         by_process[report.process].append(report)
     for process in processes:
         own = process.report
-        # A rejection without a record has no reader ID, and neither has an older record.
+        # Match by process alone if a reader ID is missing, as in an older record, or in a rejection without a record.
         same = [one for one in by_process[own.process] if one.reader == own.reader or not (one.reader and own.reader)]
         if same:
-            # A process creates all of its records at its start, which tells it from an earlier one with its PID.
+            # A process creates all of its records at its start. So the closest creation revision distinguishes it from
+            # an earlier process with the same PID.
             process.reports[key] = min(same, key=lambda one: abs(one.created - own.created))

@@ -102,7 +102,8 @@ async def ignored_fields(
                 by_key.setdefault(fields.key, []).append((schema, fields))
     results = []
     for key, found in by_key.items():
-        # The other processes of an unchanged service may read the key with other models.
+        # Skip the key if this release's models are already running. Other processes of the service may read it with
+        # other models, whose fields would look dropped.
         if all(schema in models.get(key, StoredModels()).running for schema, _ in found):
             continue
         # A field is lost only if none of the release's configurations reads it.
@@ -124,8 +125,9 @@ def _ignored_fields(
         if not raw or schema is None:
             continue
         document = loader._parse(index, raw)
-        plain = read_document(document.text, document.format)  # Parsing a base has already dropped unknown fields.
-        # The schema only names the candidates. A validator may still read one, so the model decides.
+        # Read the text again, because parsing a base has already dropped its unknown fields.
+        plain = read_document(document.text, document.format)
+        # A field that the schema lacks may still be read by a validator, so ask the model about each one.
         ignored = [path for path in _unknown_paths(plain, schema) if not binding.depends_on(merged, path)]
         dropped, uncertain = _read_before(ignored, plain, schema, models.get(layer.key, StoredModels()))
         names = (binding.field_names(paths, document) for paths in (dropped, uncertain))

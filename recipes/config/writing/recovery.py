@@ -44,7 +44,7 @@ def differences(active: Json, kept: Json, named: Collection[Path], rejections: S
     """
     old, new = _values(kept), _values(active)
     changed = [path for path in new | old if old.get(path) != new.get(path)]
-    # An empty group is a value of its own only if nothing inside it differs.
+    # A changed group, such as an empty one, is listed only if no field inside it has changed.
     parents = {path[:end] for path in changed for end in range(len(path))}
     unnamed = [path for path in changed if path not in parents and not any(path[: len(one)] == one for one in named)]
     found = Differences([], [])

@@ -129,7 +129,8 @@ class SchemaEditor:
         is_below_base = bool(group) and has_field(self.inherited, group[:1])
         default = shared_default(self.schema, self._merged(stored) if is_below_base else stored, group)
         is_layered = bool(bases_in(self.schema) or dependents_in(self.schema))
-        # Each copied field would hide a later change of a weaker layer, such as a kill switch.
+        # In a layered configuration, do not copy a flag's defaults. Each copied field would hide a later change in a
+        # base, such as a kill switch.
         return without_flag_defaults(default) if is_layered and is_flag(self.schema, group) else default
 
     def _misspelled(self, plain: Json, named: Collection[Path], stored: Json) -> Iterator[str]:
@@ -138,7 +139,7 @@ class SchemaEditor:
         unknown = dict(root.unknown_fields(plain))
         if not unknown:
             return
-        # A new group needs its main name, or it would escape the checks of its defaults.
+        # A new group must be given under its main name. Under an alias, it would escape the checks of its defaults.
         unread = {path: meant for path, meant in unknown.items() if _is_new_group(path, plain, stored)}
         unread.update(root.unknown_fields(root.with_main_names(plain)))
         known = dict(root.unknown_fields(root.with_main_names(stored)))
