@@ -15,7 +15,8 @@ def own_identity() -> str:
 def has_exited(identity: str) -> bool:
     """Return whether a process is certainly gone. False if it is out of sight, or if the identity is empty."""
     pid, _, scope = identity.partition("@")
-    if os.name != "posix":  # on Windows, signal 0 is Ctrl-C
+    # Signal 0 cannot probe a process on Windows, where it means Ctrl-C.
+    if os.name != "posix":
         return False
     if scope != _scope() or not pid.isdecimal():
         return False
@@ -30,5 +31,6 @@ def _scope() -> str:
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{boot}/{os.readlink('/proc/self/ns/pid')}"
-    except OSError:  # not Linux
+    except OSError:
+        # These files exist only on Linux.
         return socket.gethostname()

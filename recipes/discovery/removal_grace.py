@@ -73,12 +73,14 @@ class RemovalGrace:
             change: A change that the mirror reports.
             instance: What the view has for that key.
         """
-        if change.old is None and change.new is None:  # The removal comes from this class, not from the store.
+        # A change with neither value is a delayed removal from this class, and not from the store. It applies now.
+        if change.old is None and change.new is None:
             return False
         self._forget(change.key)
         if change.new is not None or change.old is None or instance is None:
             return False
-        is_from_cache = not self._mirror.published_revision  # the file does not store leases
+        # The cache file does not store leases, so any record from it may have had one.
+        is_from_cache = not self._mirror.published_revision
         may_have_expired = instance.status is Status.UP and (change.old.lease != 0 or is_from_cache)
         if not may_have_expired or not self._mirror.was_missed(change):
             return False
@@ -106,7 +108,8 @@ class RemovalGrace:
     def _remove_minority(self) -> None:
         self._review = None
         listed = self._listed_keys()
-        if self._mirror.stale_seconds:  # the view may not have seen all removals
+        # While the view is stale it may not have seen all removals, so the decision is postponed.
+        if self._mirror.stale_seconds:
             self.review_soon()
         elif 0 < 2 * len(listed) < self._count_available():
             for key in listed:
@@ -135,7 +138,9 @@ class RemovalGrace:
         return asyncio.get_running_loop().call_later(GRACE_SECONDS, self._expire, key, context=Context())
 
     def _expire(self, key: bytes) -> None:
-        if self._mirror.stale_seconds:  # another outage hides whether it has registered again
+        # During another outage, the view cannot see whether the instance has registered again, so extend its grace
+        # period.
+        if self._mirror.stale_seconds:
             self._kept[key].timer = self._start_timer(key)
         else:
             self._remove([self._take(key)])

@@ -87,7 +87,8 @@ class Countdown(WatchSink):
         self._subscription: Subscription | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._recent: deque[tuple[int, int]] = deque()
-        self._recent_after = 0  # every deletion after this revision is remembered, or yet to come
+        # Every deletion after this revision is in `_recent`, or has yet to be delivered.
+        self._recent_after = 0
 
     def is_worthwhile(self, departures: int, stride: int) -> bool:
         """Return whether counting is worthwhile: usually, if it costs at most ``stride`` events per waiter."""
@@ -132,7 +133,9 @@ class Countdown(WatchSink):
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         deletions = [(event.kv.mod_revision, event.prev_kv.create_revision) for event in events]
         tokens = sorted(created for _, created in deletions)
-        if not tokens[0]:  # the previous value was compacted
+        # A create revision of 0 means that a deleted key's previous value was compacted, so its place in the queue is
+        # unknown.
+        if not tokens[0]:
             self.invalidate()
             return
         self._recent += deletions
@@ -171,7 +174,8 @@ class Countdown(WatchSink):
         state = (first.token, first.departures)
         if state == before:
             first.wake(None)
-        # Waiters that join a crowded queue do not check for data keys, so the first stall is examined early.
+        # Waiters that join a crowded queue do not check for ordinary data keys, which would stall the count. So in such
+        # a queue, check for a stall much sooner.
         seconds = self._poll_seconds / (40 if self._was_crowded and state != before else 2)
         self._timer = asyncio.get_running_loop().call_later(seconds, self._check_progress, state)
 

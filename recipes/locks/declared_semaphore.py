@@ -34,7 +34,8 @@ from recipes.locks.wait_rules import Blocker, Permits
 class DeclaredSemaphore(Semaphore):
     """A semaphore whose clients need not agree on the number of permits, and which excludes the lock of its name."""
 
-    _WAITED_FOR = "it is held by {}"  # permits may be free while the mutex is held
+    # The timeout message does not say "all permits", because permits may be free while the mutex is held.
+    _WAITED_FOR = "it is held by {}"
 
     def _contenders(self, session: Session) -> Sequence[Contender]:
         return [_Permit(self._client, queue_prefix(self.name), session, self._owner, self.permits)]

@@ -95,7 +95,8 @@ class JoinTxn:
         """Return what the contender has to wait for, given the response to a txn that succeeded."""
         if self._is_optimistic:
             return None
-        reads = response.responses[:-1]  # the last is the put
+        # The last response belongs to the put, and the others to the reads of the queue.
+        reads = response.responses[:-1]
         return blocker_in(reads, self._rule, self._namespace, response.header.revision, is_crowded=self._is_crowded)
 
 

@@ -20,9 +20,12 @@ from recipes.client.lease_clock import now
 from recipes.client.session import attempt_seconds
 from recipes.client.types import KeyValue
 
-_PAGE_KEYS = 4  # read from each mixed range
-_PARTS = 16  # subranges that the remainder is split into
-_RANGES_PER_TXN = 64  # servers allow 128 operations, counting each level of nesting
+# This many keys are read from the start of a range that has both leased and unleased keys.
+_PAGE_KEYS = 4
+# The rest of such a range is split into at most this many subranges.
+_PARTS = 16
+# Servers allow 128 operations in a txn, and count each level of nesting against that limit.
+_RANGES_PER_TXN = 64
 
 
 def compare_leases(txn: rpc_pb2.TxnRequest, start: bytes, end: bytes, *, leased: bool) -> None:

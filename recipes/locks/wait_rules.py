@@ -149,7 +149,8 @@ class Standby(Exclusive):
         found = before[0] if before else []
         self.length = found.count if isinstance(found, RangeResult) else len(found)
         ahead = list(found)[: self.lookback]
-        if len({item.lease_id for item in ahead}) == self.lookback:  # keys that share a lease stall together
+        # Rely on the contenders ahead only if each has its own lease, because those that share a lease stall together.
+        if len({item.lease_id for item in ahead}) == self.lookback:
             return Blocker(ahead[0].raw_key, other_key=ahead[-1].raw_key if len(ahead) > 1 else b"")
         self.near_front.set()
         return super().blocker(before, token)
@@ -182,7 +183,8 @@ class SizedRule(Exclusive):
         try:
             await agree_on_size(client, self._size_key, self._size, self._what, timeout=timeout)
         except OutcomeUnknownError:
-            pass  # the next attempt to join shows whether it was stored
+            # The next attempt to join the queue shows whether the size was stored.
+            pass
 
 
 class Permits(SizedRule):
@@ -210,7 +212,7 @@ class Permits(SizedRule):
         if has_same_limit:
             return super().following(key)
         # A deploy has changed the limit. That contender may be a holder already, or get its turn after this one, so
-        # its key says nothing. Until it has left, read the queue after every release.
+        # watching its key is useless. Until it has left, read the queue after every release.
         return Blocker(self.prefixes[0], prefix_end(self.prefixes[0]))
 
 
@@ -236,7 +238,8 @@ class Admission(SizedRule):
         self.group = (0, 0)
 
     def before(self, revision: int = 0) -> list[Get]:
-        # A new contender cannot be in a group yet. Later it belongs to the first group that covers its key.
+        # A new contender cannot be in a group yet. Later it belongs to the first group whose last member is not older
+        # than it.
         if not revision:
             return []
         return [Get(group_key(self._groups, revision + 1), range_end=prefix_end(self._groups), limit=1)]

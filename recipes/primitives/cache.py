@@ -67,7 +67,8 @@ class Changes(Reader):
         if before is not None:
             previous = before.previous
             if change.kind == "removed" and previous is None:
-                return  # added and removed before the reader saw it
+                # The key was added and removed before the reader saw it, so there is nothing to report.
+                return
             kind: ChangeKind = "removed" if change.kind == "removed" else "added" if previous is None else "changed"
             change = CacheChange(kind, change.item, previous, change.revision)
         self._pending[change.key] = change
@@ -128,9 +129,11 @@ class Cache(Openable):
         self.prefix = to_text(raw if not raw or raw.endswith(b"/") else raw + b"/")
         self._client = client
         self._cut = len(client.namespace)
-        self._known: dict[str, KeyValue | None] = {}  # None only while a deletion is being applied
+        # A value is None only while the key's deletion is being applied.
+        self._known: dict[str, KeyValue | None] = {}
         self._count = 0
-        self._readers: set[ref[Changes]] = set()  # weak, because breaking out of a loop does not close the reader
+        # The references are weak, because breaking out of an `async for` loop does not close its reader.
+        self._readers: set[ref[Changes]] = set()
         self._condition = Condition()
         self._mirror = Mirror(
             client,
@@ -143,7 +146,7 @@ class Cache(Openable):
             recipe="primitives",
         )
 
-    # reading
+    # Reading the cache
 
     @any_thread
     def __getitem__(self, key: str) -> KeyValue:
@@ -228,7 +231,7 @@ class Cache(Openable):
         )
         return self
 
-    # watching
+    # Applying the changes from the watch
 
     def _changed(self, changes: list[Change]) -> None:
         updates: dict[str, KeyValue | None] = {}
@@ -244,7 +247,8 @@ class Cache(Openable):
                 updates[key] = None
                 kind = "removed"
             else:
-                updates[key] = None  # a fork may have interrupted its deletion
+                # The key may still be in `_known` as None, if a fork interrupted its deletion. Delete it again.
+                updates[key] = None
                 continue
             for reader in self._present_readers():
                 reader._notify(CacheChange(kind, item, previous, change.revision))
@@ -260,7 +264,8 @@ class Cache(Openable):
         self._count = len(self._known)
 
     def _present_readers(self) -> Iterator[Changes]:
-        for reference in tuple(self._readers):  # other threads may drop readers concurrently
+        # Iterate over a copy, because other threads may drop readers concurrently.
+        for reference in tuple(self._readers):
             reader = reference()
             if reader is not None:
                 yield reader
@@ -273,7 +278,7 @@ class Cache(Openable):
             reader._condition.end(error)
         self._condition.end(error)
 
-    # lifecycle
+    # Opening and closing the cache
 
     async def open(self) -> Self:
         """Load the keys and start watching.

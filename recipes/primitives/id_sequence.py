@@ -63,7 +63,8 @@ class IdSequence:
         notice_fork()
         if self._next > self._last:
             async with self._reserving:
-                if self._next > self._last:  # another task may have reserved a block meanwhile
+                # Check again, because another task may have reserved a block while this one waited for the lock.
+                if self._next > self._last:
                     last = await self._counter.add(self._block, timeout=timeout)
                     self._next, self._last = last - self._block + 1, last
         number = self._next

@@ -12,7 +12,7 @@ PARTITIONS = "partitions/"
 PARTITIONS_MAX = 4096
 """Maximum partitions per group. Each costs its owner one key and two watches."""
 
-# Under a partitioner's prefix:
+# These keys are relative to a partitioner's prefix.
 COUNT = "count"
 ASSIGNMENT = "assignment"
 LEADER = "leader"

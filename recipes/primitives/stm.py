@@ -101,7 +101,8 @@ class Transaction:
     async def _commit(self, timeout: float | timedelta | None) -> Transaction | None:
         """Commit and return None. On conflict, return the next attempt with its reads prefetched."""
         if not self._writes and (self._one_revision or len(self._reads) < 2):
-            return None  # the reads form a consistent snapshot
+            # Nothing was written, and the reads form a consistent snapshot, so no commit is needed.
+            return None
         result = await self._client.txn(
             when=self._conditions(),
             then=list(self._writes.values()),

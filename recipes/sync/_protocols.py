@@ -92,7 +92,9 @@ class Stream(Iterator[T]):
             if self._is_stuck():
                 self._origin.check("the iterator")
             if self._origin.is_parent:
-                self._turn = asyncio.Lock()  # a thread of the parent may have held it during the fork
+                # A forked child needs a new lock, because a thread of the parent may have held the old one during the
+                # fork.
+                self._turn = asyncio.Lock()
                 self._origin = Origin()
             async with self._turn:
                 return await anext(self._items)

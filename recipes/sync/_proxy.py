@@ -21,11 +21,13 @@ class BlockingProxy(Wrapper):
     def __init__(self) -> None:
         raise TypeError(f"{type(self).__name__} objects are returned by the recipes and cannot be created directly")
 
-    if not TYPE_CHECKING:  # a type checker would accept any attribute
+    # `__getattr__` is hidden from type checkers, which would otherwise accept any attribute.
+    if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> NoReturn:
             hint = ""
-            if name in ("_core", "rpc"):  # attributes that an asynchronous recipe expects on its client
+            # An asynchronous recipe looks up these attributes on its client, so it was probably given a blocking one.
+            if name in ("_core", "rpc"):
                 hint = "; this is a blocking client: import the recipe from recipes.sync, or the client from recipes"
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
 
@@ -48,7 +50,8 @@ def inner_client(client: object) -> Client:
     Raises:
         TypeError: the argument is not a blocking client, but for example an asynchronous client or a name.
     """
-    inner = getattr(client, "_inner", None)  # an asynchronous client raises an error of its own
+    # For an asynchronous client, this lookup raises an error with its own advice.
+    inner = getattr(client, "_inner", None)
     if inner is None:
         raise TypeError(f'client={client!r}: pass the client first, then the name: Lock(kv, "name")')
     return cast("Client", inner)

@@ -72,7 +72,8 @@ def as_handler(function: Callable[..., T], pool: ThreadPool = handler_threads) -
     """Adapt a blocking function for use as an async handler. Each call runs on its own thread."""
     check_plain("function", function, _NOT_ASYNC)
 
-    @wraps(function, updated=())  # warnings about a thread name the function that it runs
+    # The wrapper takes the function's name, because warnings about a thread name the function that it runs.
+    @wraps(function, updated=())
     def on_thread(*args: object) -> T:
         return perform_blocking(function, *map(wrap, args))
 

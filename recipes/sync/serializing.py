@@ -30,6 +30,7 @@ def serialized_operations(operations: Sequence[Operation]) -> Sequence[Operation
 def _serialized(operation: Operation) -> Operation:
     if isinstance(operation, Put) and not isinstance(operation.value, str | bytes):
         return replace(operation, value=to_value(operation.value))
-    if type(operation) is Txn:  # a Handoff is already serialized
+    # The exact type is compared to skip the subclass Handoff, whose values are already serialized.
+    if type(operation) is Txn:
         return Txn(operation.when, serialized_operations(operation.then), serialized_operations(operation.otherwise))
     return operation

@@ -20,7 +20,8 @@ class ServiceLock(BaseServiceLock):
 
         def __enter__(self) -> Held: ...
 
-    else:  # a type checker should still reject it
+    else:
+        # `__aenter__` is hidden from type checkers, so that they still reject `async with`.
 
         def __aenter__(self, *_: object) -> NoReturn:
             raise TypeError(f"this service is blocking: write `with {self!r}`, or import Service from recipes")

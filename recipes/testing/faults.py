@@ -44,10 +44,12 @@ def expire_session(session: Session | BlockingSession) -> Coroutine[object, obje
 
 
 async def _expire(session: Session) -> None:
-    try:  # Not with revoke_lease, which tells the session first.
+    # Use the raw RPC, because `revoke_lease` would notify the session first, unlike a real expiry.
+    try:
         await session.client.rpc.lease.revoke(rpc_pb2.LeaseRevokeRequest(ID=session.lease_id))
     except LeaseNotFoundError:
-        pass  # already expired
+        # The lease has already expired.
+        pass
     session.probe()
     async with asyncio.timeout(LOST_SECONDS_MAX):
         await session.lost.wait()

@@ -49,7 +49,8 @@ class Path:
 async def _connection(writer: asyncio.StreamWriter) -> AsyncIterator[None]:
     """Close a connection on exit and wait for it. Abort it on cancellation, as a TLS shutdown waits for the peer."""
     try:
-        with suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):  # a member disconnected
+        # These errors mean that a member has disconnected.
+        with suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             yield
         if not writer.is_closing():
             writer.close()
@@ -66,11 +67,13 @@ class Network:
     def __init__(self) -> None:
         self._accepts: ssl.SSLContext | None = None
         self._connects: ssl.SSLContext | None = None
-        self._loop = asyncio.SelectorEventLoop()  # Windows' default loop leaks sockets that were reset
+        # Use a selector loop, because Windows' default loop leaks sockets that were reset.
+        self._loop = asyncio.SelectorEventLoop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="network", daemon=True)
         self._paths: dict[tuple[int, int], Path] = {}
         self._servers: list[asyncio.Server] = []
-        self._tasks: set[asyncio.Task[None]] = set()  # the loop only holds weak references
+        # This set keeps the tasks alive, because the loop holds only weak references to them.
+        self._tasks: set[asyncio.Task[None]] = set()
         self._listeners: dict[int, socket.socket] = {}
         self.bytes_carried = 0
 
@@ -94,13 +97,15 @@ class Network:
             await close_server(server)
         for listener in self._listeners.values():
             listener.close()
-        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:  # handshakes too
-            await asyncio.sleep(0)  # a task that has not started would not close its socket
+        # Cancel all tasks of the loop, and not only `_tasks`, to include the TLS handshakes in progress.
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            # Let new tasks start first, because a task that is cancelled before it starts would not close its socket.
+            await asyncio.sleep(0)
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    # setup and fault injection
+    # Setting up the network and injecting faults
 
     def speak_tls(self, cert: PathLike[str], key: PathLike[str], authority: PathLike[str]) -> None:
         """Enable TLS, using a member's certificate files. Call this before :meth:`add`."""
@@ -177,7 +182,7 @@ class Network:
 
         self._do(run())
 
-    # forwarding
+    # Forwarding the traffic between members
 
     def _path(self, from_id: int, to_id: int) -> Path:
         return self._paths.setdefault((from_id, to_id), Path())
@@ -203,7 +208,8 @@ class Network:
                     pump.cancel()
                 await asyncio.gather(*pumps, return_exceptions=True)
             if not writer.is_closing():
-                writer.close()  # close now: the member may be paused and slow to close its side
+                # Close the caller's side now, because the target member may be paused and slow to close its side.
+                writer.close()
 
     async def _pump(self, path: Path, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forward one direction of a connection. Delayed data is pipelined, so latency does not block reading."""

@@ -89,7 +89,7 @@ class EmbeddedNode:
         self._stop = asyncio.Event()
         with tempfile.TemporaryDirectory(prefix="kvserver-test-") as directory:
             config = Config(data_dir=directory, listen_client_urls=("http://127.0.0.1:0",))
-            # The clock's module was imported early, before a test could have frozen time.
+            # SystemClock uses the real time, because its module was imported before a test could have frozen the time.
             async with Server(config, clock=SystemClock()) as server:
                 endpoint = urlsplit(server.client_url).netloc
                 with temporary_store(endpoint):

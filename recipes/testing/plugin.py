@@ -33,7 +33,8 @@ from recipes.testing.service_harness import ServiceHarness
 
 try:
     from pytest_asyncio import fixture as async_fixture
-except ImportError:  # synchronous test suites do not need pytest-asyncio
+except ImportError:
+    # Synchronous test suites do not need pytest-asyncio, so fall back to pytest's own decorator.
     from pytest import fixture as async_fixture  # type: ignore[no-redef]  # noqa: PT013
 
 _numbers = itertools.count(1)
@@ -83,7 +84,8 @@ def kv_env(monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedNode]:
     """An empty node, configured in the environment so that child processes use it too. Existing settings are hidden."""
     for variable in [name for name in os.environ if name.startswith(PREFIXES)]:
         monkeypatch.delenv(variable)
-    with EmbeddedNode() as node:  # not shared, because the environment cannot specify a namespace
+    # Each test gets its own node, because the environment cannot specify a namespace that would isolate it.
+    with EmbeddedNode() as node:
         monkeypatch.setenv("ETCDCTL_ENDPOINTS", node.endpoint)
         monkeypatch.setenv("ETCDCTL_COMMAND_TIMEOUT", "30s")
         yield node
@@ -106,7 +108,8 @@ def kv_service(kv_env: EmbeddedNode, request: pytest.FixtureRequest) -> Iterator
                 )
             harness = ServiceHarness(service, kv_env.endpoint, workers, cleanup)
             if isinstance(service, BlockingService):
-                cleanup.callback(service.stop)  # an application factory starts it, and nothing stops it
+                # An application factory typically starts a blocking service, and nothing else would stop it.
+                cleanup.callback(service.stop)
             return harness
 
         yield attach

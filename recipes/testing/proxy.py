@@ -29,7 +29,8 @@ class FaultProxy:
         self._target = (host, int(port))
         self._server: asyncio.Server | None = None
         self._pairs: set[tuple[asyncio.StreamWriter, asyncio.StreamWriter]] = set()
-        self._arriving: set[asyncio.StreamWriter] = set()  # clients whose upstream connection is pending
+        # These are the clients whose connection to the server is still being opened.
+        self._arriving: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._listing = ExitStack()
         self._open = True
@@ -149,10 +150,12 @@ class FaultProxy:
 
 async def close_server(server: asyncio.Server) -> None:
     """Close a server. Its own ``close()`` leaks a connection that was accepted in the last loop iteration."""
-    with suppress(NotImplementedError):  # Windows' default loop accepts in another way
+    # Windows' default loop has no `remove_reader`, because it accepts connections in another way.
+    with suppress(NotImplementedError):
         for listener in server.sockets:
             asyncio.get_running_loop().remove_reader(listener.fileno())
     try:
-        await asyncio.sleep(0)  # that connection gets its transport
+        # Yield once, so that a connection that was just accepted gets its transport before the server closes.
+        await asyncio.sleep(0)
     finally:
         server.close()

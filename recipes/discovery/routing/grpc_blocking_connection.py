@@ -68,7 +68,7 @@ class BlockingConnection(InstanceConnection):
 
     @property
     def is_reusable(self) -> bool:
-        # Between two polls, it can connect and become idle again without a report.
+        # grpcio polls the channel's state. Between two polls, the channel can connect and become idle again unreported.
         is_stuck = self.state() is State.IDLE and now() - self.connecting_since > STATE_DELAY_SECONDS_MAX
         return not (self._connectivity.is_lost or is_stuck)
 
@@ -104,7 +104,8 @@ class BlockingConnection(InstanceConnection):
 
 def close_all(connections: Sequence[BlockingConnection]) -> None:
     """Close connections, which cancels their calls."""
-    if sys.is_finalizing():  # the polling threads no longer run
+    # During interpreter shutdown, grpcio's polling threads no longer run, so there is nothing to wait for.
+    if sys.is_finalizing():
         return
     for connection in connections:
         connection.unsubscribe()

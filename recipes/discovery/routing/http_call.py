@@ -94,7 +94,9 @@ def find_target(address: str, scheme: str, port: int | None) -> Target:
     if registered.scheme not in TLS_SCHEMES | PLAIN_SCHEMES:
         raise ValueError("expected the scheme http or https, or none")
     if port == _default_port(scheme):
-        port = None  # httpx drops it before a transport sees it, so it means the same in every library
+        # Treat an explicit default port as no port. httpx drops it before a transport sees it, and all libraries should
+        # behave alike.
+        port = None
     if port and registered.port and port != registered.port:
         return Target(scheme, registered.hostname, port, is_registered=False)
     if registered.scheme in TLS_SCHEMES:

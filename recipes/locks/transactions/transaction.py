@@ -192,8 +192,9 @@ class Transaction:
         self._is_ending = True
         self._stop_lending()
         for keys in self._kept:
-            # A borrower may have read the old rows, and may overwrite the new ones where its writes are not refused,
-            # for example on another thread. Such a write waits for this commit, so its block is still open.
+            # Refuse the commit while another thread has borrowed the lock. That thread may have read the old rows, and
+            # could overwrite the new ones. Such a write waits for this commit, so the borrower's block is still open
+            # now.
             if keys.is_borrowed:
                 raise SessionLostError(
                     f"lock {keys.contenders[0].lock_name!r} is in use by a thread that had waited {WAIT_SECONDS_MAX:g} "

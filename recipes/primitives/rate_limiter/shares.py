@@ -71,7 +71,8 @@ class SettledShare:
     __slots__ = ("_changes",)
 
     def __init__(self, now: float) -> None:
-        self._changes = deque([(now, 0.0)])  # (since, share)
+        # Each entry is the time of a change, and the share from then on.
+        self._changes = deque([(now, 0.0)])
 
     def update(self, now: float, share: float) -> None:
         """Record the current share."""

@@ -86,13 +86,15 @@ class CountedCall:
         self._client = client
         self._calls = calls
         self._per = per
-        # With the period, or a short window would keep resetting the count of a long one that has the same name.
+        # The prefix includes the period. Otherwise a limit with a short window would keep resetting the count of one
+        # with a long window and the same name.
         self._prefix = f"{LIMIT_WINDOWS}{name}/{round(per * 1000)}ms."
         self._window = self._prefix + digest.hex()
         self._shared = f"{self._prefix}shared.{int.from_bytes(digest) % SHARED_WINDOWS}"
         self._mark = secrets.token_hex(6).encode()
         self._attempts = 0
-        self._lease_id = 0  # of the latest attempt, until it is fenced
+        # This is the lease of the latest attempt, or 0 once that attempt has been fenced.
+        self._lease_id = 0
         self.is_sharing = False
 
     @property
@@ -126,7 +128,8 @@ class CountedCall:
         else:
             opened = f"{self._prefix}opened.{math.floor(time // self._per * self._per * 1000)}"
             if_room = Txn([Version(opened) < capacity, is_unfenced], [*opening, Put(opened, "", lease_id)])
-            # The key may have calls in the shared window, which a window of its own would not count.
+            # Open no window for this key while its shared window is open, because the key may already have calls
+            # counted there.
             opening = [Txn([Value(f"{self._shared}.first") > _encode_time(time)], [], [if_room])]
         result = await self._client.txn([is_open], [add], opening, timeout=seconds_until(deadline))
         while result.responses and isinstance(result.responses[0], TxnResult):
@@ -158,5 +161,6 @@ class CountedCall:
             try:
                 item = await self._client.get(later, revision=item.mod_revision - 1, timeout=seconds_until(deadline))
             except CompactedError:
-                return False  # counting it again errs on the safe side
+                # The history was compacted, so the outcome is unknown. Counting the call again errs on the safe side.
+                return False
         return item is not None and item.value == self._mark
