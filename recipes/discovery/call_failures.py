@@ -11,17 +11,21 @@ from http.client import HTTPException
 
 CONNECTION_ERRORS = frozenset(
     {
-        "TransportError(RequestError)",  # httpx
-        "ConnectError(NetworkError)",  # httpcore
+        # Raised by httpx:
+        "TransportError(RequestError)",
+        # Raised by httpcore:
+        "ConnectError(NetworkError)",
         "ReadError(NetworkError)",
         "WriteError(NetworkError)",
         "ConnectTimeout(TimeoutException)",
         "ReadTimeout(TimeoutException)",
         "WriteTimeout(TimeoutException)",
         "RemoteProtocolError(ProtocolError)",
-        "ClientConnectionError(ClientError)",  # aiohttp
+        # Raised by aiohttp:
+        "ClientConnectionError(ClientError)",
         "ClientPayloadError(ClientError)",
-        "ProtocolError(HTTPError)",  # urllib3
+        # Raised by urllib3:
+        "ProtocolError(HTTPError)",
         "TimeoutError(HTTPError)",
         "MaxRetryError(RequestError)",
     }
@@ -30,13 +34,16 @@ CONNECTION_ERRORS = frozenset(
 
 CALLER_ERRORS = frozenset(
     {
-        "InvalidHeader(RequestException)",  # requests
+        # Raised by requests:
+        "InvalidHeader(RequestException)",
         "InvalidSchema(RequestException)",
         "InvalidURL(RequestException)",
         "MissingSchema(RequestException)",
         "ProxyError(ConnectionError)",
-        "InvalidURL(HTTPException)",  # http.client
-        "LocalProtocolError(ProtocolError)",  # httpx
+        # Raised by http.client:
+        "InvalidURL(HTTPException)",
+        # Raised by httpx:
+        "LocalProtocolError(ProtocolError)",
         "PoolTimeout(TimeoutException)",
         "ProxyError(TransportError)",
         "UnsupportedProtocol(TransportError)",

@@ -104,7 +104,7 @@ class BlockingConnection(InstanceConnection):
 
 def close_all(connections: Sequence[BlockingConnection]) -> None:
     """Close connections, which cancels their calls."""
-    # During interpreter shutdown, grpcio's polling threads no longer run, so there is nothing to wait for.
+    # During interpreter shutdown, grpcio's polling threads no longer run, so the channels are left open.
     if sys.is_finalizing():
         return
     for connection in connections:
