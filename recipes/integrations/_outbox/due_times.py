@@ -25,7 +25,8 @@ class DueTimes:
         self._client = client
         self._database = database
         self._table = table
-        self._servers_ahead = 0.0  # of the database, in seconds
+        # This is how many seconds the store's clock is ahead of the database's clock.
+        self._servers_ahead = 0.0
         self._is_measured = False
 
     def begin_batch(self) -> None:
@@ -45,7 +46,8 @@ class DueTimes:
                 await self._compare_clocks()
             due_at = row.created_ms / 1000 + self._servers_ahead + envelope.delay
         elif envelope.due_at:
-            # An older row has only the time on its writer's clock, which must agree with the relay's.
+            # An older row stores only the due time on its writer's clock, so assume that this process's clock agrees
+            # with the writer's.
             due_at = await servers_now(self._client) + envelope.due_at - time.time()
         else:
             return 0
@@ -57,8 +59,8 @@ class DueTimes:
         after = await servers_now(self._client)
         least = before - database_now - ROUNDING_SECONDS
         most = after - database_now + ROUNDING_SECONDS
-        # Delayed jobs run in the order of their due times. An offset that followed the jitter of each query would let
-        # the jobs of one batch overtake those of the previous one, so it stays until a measurement contradicts it.
+        # Keep the clock offset until a measurement contradicts it. Delayed jobs run in the order of their due times, so
+        # an offset that followed each query's jitter would let one batch overtake the previous one.
         if not least <= self._servers_ahead <= most:
             self._servers_ahead = after - database_now
         self._is_measured = True

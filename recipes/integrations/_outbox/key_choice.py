@@ -62,9 +62,12 @@ class KeyChoice:
             return None
         released = OutboxKeys.of(self._name, released_identity)
         reads = [_count_relay_keys(released), _count_relay_keys(preferred)]
-        if "." in self._name:  # Without a schema in the name, other identities belong to the tables of other tenants.
+        # Count the keys of all other identities too, but only if the name includes a schema. Without one, other
+        # identities belong to the tables of other tenants.
+        if "." in self._name:
             base = f"{outbox_base(self._name)}/"
-            # An identity is hexadecimal, so the store's id sorts after all of them.
+            # The second range ends at the key of the store's id, which sorts after all identities because those are
+            # hexadecimal.
             reads += [
                 Get(base, range_end=released.election, count_only=True),
                 Get(f"{base}{released_identity}0", range_end=released.store_id, count_only=True),
@@ -76,7 +79,7 @@ class KeyChoice:
     async def _choose(self, own: OutboxKeys, common: OutboxKeys) -> OutboxKeys:
         reads = [_count_relay_keys(own), _count_relay_keys(common)]
         try:
-            # The second branch never runs, but the server checks the permission for it.
+            # The failure branch never runs. It makes the server check that this user may write the `common` keys.
             found = await self._client.txn([], reads, [Delete(common.wake)])
         except ClientError as error:
             if error.code != Code.PERMISSION_DENIED:

@@ -62,7 +62,8 @@ class LastPass:
         cause = "the stop was cut short"
         try:
             cause = await self._relay(deadline)
-        except MissingTableError:  # A test may drop its tables before it stops the service.
+        except MissingTableError:
+            # A missing table needs no warning, because a test may drop its tables before it stops the service.
             cause = ""
         except (ClientError, DatabaseError) as error:
             cause = str(error)
@@ -89,13 +90,15 @@ class LastPass:
             return ""
         transfer = await _briefly(self._open_transfer(keys))
 
-        # Other processes may keep writing, so the table need not become empty.
+        # Relay only as many rows as were counted. Other processes may keep writing, so the table may never become
+        # empty.
         unread = self._left
         while unread > 0:
             if now() >= deadline:
                 self._left = await self._count()
                 return "the drain period is over" if self._left else ""
-            with suppress(SupersededError):  # by a process that starts or stops at the same time
+            # A process that starts or stops at the same time may be relaying too. If so, try again.
+            with suppress(SupersededError):
                 read = await _briefly(transfer.step())
                 if not read:
                     break

@@ -125,7 +125,8 @@ class Monitor:
         self._measured_at = now()
         try:
             oldest, rows = await self._database.call(self._measure)
-        except DatabaseError as error:  # the writers get this error too, and the relay reports it
+        except DatabaseError as error:
+            # The info level is enough, because the application's writes get this error too, and the relay reports it.
             logger.info("%s: its backlog could not be measured: %s", self._subject, error)
             self._may_have_rows = True
             return
@@ -143,7 +144,8 @@ class Monitor:
     def _measure(self) -> tuple[Oldest | None, int]:
         if (oldest := self._table.oldest()) is None:
             return None, 0
-        self.identity = self._table.identity()  # it changes if the database is replaced
+        # Read the identity each time, because it changes if the database is replaced.
+        self.identity = self._table.identity()
         return oldest, self._table.count(None if self._is_relay() else COUNTED_ROWS_MAX)
 
     async def _relay_process(self) -> str | None:

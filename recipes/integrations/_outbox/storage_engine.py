@@ -27,7 +27,8 @@ class StorageEngineCheck:
         if (database, table) in self._checked:
             return
         found = query()
-        if found is None:  # The write reports that the table is missing.
+        # The table does not exist. The caller's write will report that.
+        if found is None:
             return
         self._checked.add((database, table))
         engine, has_transactions = found

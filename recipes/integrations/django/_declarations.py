@@ -19,9 +19,12 @@ def declared_service(candidate: object) -> Service | None:
     Raises:
         ValueError: The backend does not list its queues.
     """
-    alias = getattr(candidate, "alias", None)  # Django's default_task_backend is a proxy.
+    # Use the alias instead of `isinstance`, because Django's `default_task_backend` is a proxy.
+    alias = getattr(candidate, "alias", None)
     if not isinstance(alias, str):
-        return None  # Django may have no settings, and a mistyped name must not be reported as that.
+        # Return before reading Django's settings. They may not be configured, and that error would hide a mistyped
+        # name.
+        return None
     backend = backends[alias] if alias in backends.settings else None
     if not isinstance(backend, TaskBackend):
         return None

@@ -12,7 +12,7 @@ from recipes.service.handlers.handler_signature import signature_of
 from recipes.service.tasks.task_arguments import SignatureMismatchError
 
 # isort: split
-# Only now: tasks_api names the extra if Django is missing.
+# Import these after tasks_api, whose error names the extra to install if Django is missing.
 from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.utils.module_loading import import_string
 

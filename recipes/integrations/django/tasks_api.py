@@ -18,7 +18,7 @@ with requires_extra("django"):
         from django_tasks.exceptions import TaskResultDoesNotExist
         from django_tasks.utils import normalize_json
 
-        # Releases after 0.12 use Django's name.
+        # The backport calls this class InvalidTaskError up to its release 0.12. Later releases use Django's name.
         InvalidTask = getattr(exceptions, "InvalidTask", None) or vars(exceptions)["InvalidTaskError"]
 
 __all__ = ["BaseTaskBackend", "InvalidTask", "TaskResultDoesNotExist", "backends", "base", "normalize_json", "signals"]

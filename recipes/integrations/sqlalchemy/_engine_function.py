@@ -82,7 +82,8 @@ class EngineFunction:
             NoEngineError: The function has none yet.
         """
         engine = self._call()
-        if self._origin.is_parent:  # The parent may have used this engine without ever calling the function.
+        # In a forked child, replace the pool. The parent may have used this engine without ever calling the function.
+        if self._origin.is_parent:
             replace_inherited_pool(engine)
         previous = self._latest
         self._latest = engine
@@ -92,7 +93,8 @@ class EngineFunction:
 
     def background_engine(self) -> Engine:
         """Like :meth:`engine`, but stay with the database of a relay that has not stopped yet."""
-        run = self._run  # read first, so that a later run never gets an earlier result
+        # Read `_run` before the engine, so that a relay run that starts in between is not given an outdated engine.
+        run = self._run
         engine = self.engine()
         if run is None:
             return engine
@@ -101,7 +103,8 @@ class EngineFunction:
         return engine if self._is_same_database(run.engines[0], engine) else run.engines[0]
 
     def refresh(self) -> None:
-        with suppress(NoEngineError):  # A resource may still create the engine. Otherwise the relay reports this.
+        # A resource of the service may still create the engine. If none does, the relay reports the missing engine.
+        with suppress(NoEngineError):
             self.engine()
 
     def on_change(self, listener: Callable[[], None]) -> None:
@@ -144,7 +147,8 @@ class EngineFunction:
                 "create the engine in this process, for example by calling the application's factory",
             )
         engine = self._check(result)
-        is_known = self._latest is not None and engine.dialect is self._latest.dialect  # Each pool has one dialect.
+        # Each connection pool has its own dialect object, so comparing dialects shows whether two engines share a pool.
+        is_known = self._latest is not None and engine.dialect is self._latest.dialect
         if not is_known and self._check(self._function()).dialect is not engine.dialect:
             raise ValueError(
                 f"the engine function {self.name} creates an engine at each call, and so would open a connection for "

@@ -46,7 +46,8 @@ def reading_own_writes(session: Session) -> Iterator[None]:
     replaced = attributes.get("get_bind")
 
     def get_bind_of_flush(mapper: Any = None, clause: Any = None, **options: Any) -> Bind:
-        if mapper is None:  # a listener's own statement
+        # A call without a mapper is for a statement that an event listener runs, so pass it on unchanged.
+        if mapper is None:
             return get_bind(clause=clause, **options)
         return get_bind(inspect(mapper).base_mapper, **options)
 

@@ -35,7 +35,8 @@ _watches: WeakKeyDictionary[Session, _Watch] = WeakKeyDictionary()
 @event.listens_for(Session, "after_commit")
 def _note_commit(session: Session) -> None:
     """Listen to all sessions, because the commit precedes the outbox's first sight of one."""
-    if not session.in_nested_transaction():  # The release of a savepoint has this event too.
+    # SQLAlchemy also fires this event when a savepoint is released, which is not a commit.
+    if not session.in_nested_transaction():
         _unchanged_since_commit.add(session)
 
 
@@ -51,7 +52,8 @@ def warn_if_never_committed(session: Session, row: Row) -> None:
     if transaction is None or transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
         return
     if any(isinstance(bind, Connection) for bind in (session.bind, *binds_of(session).values())):
-        return  # The owner of the connection can commit without the session.
+        # The session is bound to a connection, whose owner can commit without the session.
+        return
     if session not in _watches:
         _watches[session] = _Watch(session)
     _watches[session].start(session, row)
@@ -64,7 +66,8 @@ class _Watch:
         self._report: finalize[[str, int], Session] | None = None
         self._is_close_a_mistake = False
         self._observes_close = False
-        self._was_closed_without_exception = False  # only for an AsyncSession
+        # This flag is used only for an AsyncSession.
+        self._was_closed_without_exception = False
         for name in ("after_attach", "after_commit", "after_rollback"):
             event.listen(session, name, self._allow_close)
         event.listen(session, "after_transaction_end", self._on_end)
@@ -106,7 +109,8 @@ class _Watch:
 
 
 def _warn(envelope: str, pid: int) -> None:
-    if pid != os.getpid():  # The parent of this forked process may still commit.
+    # Do not warn in a forked child, because the parent may still commit the transaction.
+    if pid != os.getpid():
         return
     destination = Envelope.decode(envelope)
     logger.warning(

@@ -28,7 +28,9 @@ def _listen(target: Connection, claims: OpenClaims) -> None:
         try:
             claims.before_commit()
         except BaseException:
-            connection.invalidate()  # SQLAlchemy sends no ROLLBACK after a failed commit.
+            # Discard the connection to roll the transaction back, because SQLAlchemy sends no ROLLBACK after a failed
+            # commit.
+            connection.invalidate()
             raise
 
     def before_rollback(*_: object) -> None:

@@ -49,7 +49,8 @@ class BindChooser:
             ) from error
         binds = binds_of(session)
         is_routed = table in binds or default not in (None, session.bind)
-        if not binds or is_routed or session.twophase:  # a two-phase commit is atomic across connections
+        # With a two-phase commit any connection will do, because the commit is atomic across all of them.
+        if not binds or is_routed or session.twophase:
             return default or self._binding.engine
 
         location = location_of(self._binding.engine, table)
@@ -57,7 +58,9 @@ class BindChooser:
         candidates = {bind for bind in configured if location_of(bind, table) == location} or configured & {default}
         transaction = session.get_transaction()
         changed = changed_binds(session)
-        if session._flushing and not candidates & changed:  # The calling listener may have just changed an object.
+        # This was called from a listener during a flush. The listener may have just changed an object, so collect the
+        # changes again.
+        if session._flushing and not candidates & changed:
             note_changes(session)
             changed = changed_binds(session)
         if changed:
@@ -87,7 +90,8 @@ def _bind_for_insert(session: Session, table: Table) -> Bind:
     try:
         with as_in_flush(session):
             return session.get_bind(clause=table.insert())
-    except (AttributeError, KeyError):  # A real flush always passes a mapper, so get_bind may rely on having one.
+    except (AttributeError, KeyError):
+        # Retry as a plain statement. A real flush always passes a mapper, so a custom get_bind may fail without one.
         return session.get_bind(clause=table.insert())
 
 

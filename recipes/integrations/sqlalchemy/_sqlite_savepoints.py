@@ -28,7 +28,8 @@ def keep_transaction_open(connection: Connection) -> None:
     while savepoint._previous_nested is not None:
         savepoint = savepoint._previous_nested
     _outermost[transaction] = savepoint._savepoint
-    event.listen(connection, "release_savepoint", _before_release)  # SQLAlchemy adds the same listener only once.
+    # Repeating this call is harmless, because SQLAlchemy adds the same listener only once.
+    event.listen(connection, "release_savepoint", _before_release)
 
 
 def _before_release(connection: Connection, name: str, _context: None) -> None:

@@ -28,7 +28,7 @@ class ClosingProtocol(WebSocketProtocol13):
     _has_failed = False
 
     async def accept_connection(self, handler: WebSocketHandler) -> None:
-        # Tornado calls `open` directly, and not through `_run_callback`.
+        # Wrap `open` separately, because Tornado calls it directly and not through `_run_callback`.
         vars(handler)["open"] = partial(self._call, handler.open)
         try:
             await super().accept_connection(handler)
@@ -36,7 +36,8 @@ class ClosingProtocol(WebSocketProtocol13):
             del vars(handler)["open"]
 
     async def _receive_frame_loop(self) -> None:
-        # Tornado skips `on_close` if `open` has raised, so that method may rely on everything that `open` sets up.
+        # Keep Tornado's rule that `on_close` is skipped if `open` has raised, because `on_close` may rely on what
+        # `open` sets up.
         if self._has_failed and isinstance(self.handler, WebSocketHandler):
             self.handler._on_close_called = True
         await super()._receive_frame_loop()
@@ -61,11 +62,12 @@ class ClosingProtocol(WebSocketProtocol13):
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise
-            # Nobody has cancelled this task, so the callback has awaited another one that was cancelled.
+            # This task was not cancelled, so the callback has awaited another task that was. Treat that as a failure of
+            # the callback.
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
         self._has_failed = True
         self.handler.log_exception(type(error), error, error.__traceback__)
-        # This has no effect if `log_exception` has sent a code.
+        # This call has no effect if `log_exception` has already sent a close code.
         self.close(INTERNAL_ERROR)

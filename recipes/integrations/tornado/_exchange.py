@@ -35,7 +35,7 @@ from recipes.discovery.routing.http_call import PROXY_CREDENTIALS_HEADER, Target
 
 def copy_request(request: HTTPRequest) -> HTTPRequest:
     """Return a shallow copy of a request."""
-    # Hot: copy.copy() takes several times as long (tests/bench/transport.py).
+    # This is a hot path, and copy.copy() takes several times as long (see tests/bench/transport.py).
     copy = object.__new__(type(request))
     vars(copy).update(vars(request))
     return copy
@@ -88,7 +88,9 @@ class Exchange:
         try:
             self._response = client.fetch(request, raise_error=False)
             response = await self._response
-        except asyncio.CancelledError:  # Tornado would carry on, with nobody to count the outcome
+        except asyncio.CancelledError:
+            # Close the connection. Otherwise Tornado would continue the request, and its outcome would never be
+            # recorded.
             if self._stream is not None:
                 self._stream.close()
             raise
@@ -126,7 +128,8 @@ class Exchange:
         try:
             if (producing := produce(write)) is not None:
                 await producing
-        except StreamClosedError:  # from write()
+        except StreamClosedError:
+            # This error comes from write(), so the connection has failed and not the caller's producer.
             raise
         except Exception:
             self.callers_failure = Failure.UPLOAD_FAILED
@@ -134,17 +137,20 @@ class Exchange:
         except BaseException as error:
             if is_interruption(error):
                 raise
-            # Tornado handles only an Exception. With any other, the call would wait until its timeout.
+            # Wrap the error, because Tornado handles only subclasses of Exception. Otherwise the call would wait until
+            # its timeout.
             self.callers_failure = Failure.UPLOAD_FAILED
             raise RuntimeError(f"the body producer raised {type(error).__name__}") from error
         self.phase = Phase.CONNECTED
 
     def _deliver(self, callback: Callable[[Any], object], part: object) -> Awaitable[None] | None:
         """Call back. Tornado only logs an exception and closes the connection, which looks like a failed instance."""
-        if self._has_ended:  # the rest of a buffer must not be mixed with the response of the next attempt
+        # Drop data that arrives after the attempt has ended, so that it is not mixed with the next attempt's response.
+        if self._has_ended:
             return None
         self.has_streamed = True
-        self.callers_failure = Failure.OTHER  # until the callback has returned
+        # Blame the caller in advance, in case the callback raises. This is cleared when the callback has returned.
+        self.callers_failure = Failure.OTHER
         result = callback(part)
         if inspect.isawaitable(result):
             return asyncio.ensure_future(self._finish_delivery(result))
@@ -155,14 +161,15 @@ class Exchange:
         await delivery
         self.callers_failure = None
 
-    # Called by Tornado, in place of its own objects
+    # Tornado calls the methods below, because this object stands in for its TCP client, resolver and HTTP client.
 
     async def connect(self, host: str, port: int, **options: Any) -> IOStream:
         """Connect as ``TCPClient`` does. The certificate is verified for ``host``, whichever address it resolves to."""
         self.phase = Phase.CONNECTING
         self._stream = await TCPClient(self).connect(host, port, **options)  # type: ignore[arg-type]
         self.phase = Phase.CONNECTED
-        if self._has_ended:  # by a cancellation
+        # The attempt was cancelled while it was connecting.
+        if self._has_ended:
             self._stream.close()
             raise StreamClosedError
         return self._stream
@@ -192,7 +199,8 @@ class Exchange:
 class _ExchangeConnection(_HTTPConnection):
     def __init__(self, client: object, request: Any, *arguments: Any) -> None:
         super().__init__(request.exchange, request, *arguments)
-        self.tcp_client = request.exchange  # the constructor has only scheduled the request
+        # It is not too late to replace the TCP client, because the base constructor has only scheduled the request.
+        self.tcp_client = request.exchange
         self._target: Target | None = request.exchange.target
 
     async def run(self) -> None:

@@ -35,7 +35,8 @@ class GracefulServer(HTTPServer):
     def initialize(self, *args: Any, is_draining: Callable[[], bool], **options: Any) -> None:  # type: ignore[override]
         super().initialize(*args, **options)
         self._is_draining = is_draining
-        self._requests: dict[Any, _Request] = {}  # the current or the next request of each connection
+        # This maps each connection to its current request, or to the next one if it is idle.
+        self._requests: dict[Any, _Request] = {}
         self._websockets: WeakSet[WebSocketHandler] = WeakSet()
         self._closes_idle = False
         self._all_closed = asyncio.Event()
@@ -83,7 +84,8 @@ class GracefulServer(HTTPServer):
         return len(unfinished)
 
     async def _finish(self) -> None:
-        await asyncio.sleep(0)  # a connection that was just accepted starts its first request in a new task
+        # Yield once, because a connection that was just accepted starts its first request in a new task.
+        await asyncio.sleep(0)
         if self._requests:
             with suppress(TimeoutError):
                 async with asyncio.timeout(IDLE_SECONDS):
@@ -140,7 +142,8 @@ def _handler_tasks() -> list[asyncio.Task[Any]]:
 
     A handler can outlast its connection: its client may have given up, or it may go on after ``finish()``.
     """
-    names = {"RequestHandler._execute", RequestHandler._execute.__qualname__}  # Sentry replaces that method
+    # Match both the original and the current name, because Sentry replaces this method.
+    names = {"RequestHandler._execute", RequestHandler._execute.__qualname__}
     return [task for task in asyncio.all_tasks() if getattr(task.get_coro(), "__qualname__", "") in names]
 
 

@@ -38,7 +38,8 @@ def _wrap(connection: Any, claims: OpenClaims) -> None:
         try:
             claims.before_commit()
         except BaseException:
-            plain_rollback()  # atomic() does that only after a database error.
+            # Roll back here, because atomic() rolls back a failed commit only after a database error.
+            plain_rollback()
             raise
         plain_commit()
 
@@ -50,5 +51,6 @@ def _wrap(connection: Any, claims: OpenClaims) -> None:
         claims.clear()
         plain_close()
 
-    connection.execute_wrappers.insert(0, execute)  # The application's execute_wrapper() block removes the last one.
+    # Insert the wrapper at the front, because the end of an application's execute_wrapper() block removes the last one.
+    connection.execute_wrappers.insert(0, execute)
     connection.commit, connection.rollback, connection.close = commit, rollback, close

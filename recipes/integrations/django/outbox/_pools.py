@@ -33,7 +33,8 @@ def _forget_pools() -> None:
     backend = sys.modules.get("django.db.backends.postgresql.base")
     if backend is None:
         return
-    pools = backend.DatabaseWrapper._connection_pools  # Its close_pool() would end the parent's connections.
+    # Remove the pools directly, because Django's close_pool() would close the parent's connections.
+    pools = backend.DatabaseWrapper._connection_pools
     for alias in _aliases & pools.keys():
         keep(pools.pop(alias))
 
