@@ -49,7 +49,9 @@ def main(
         from recipes.ctl.core.invocation import system_environ, system_streams
         from recipes.ctl.dispatch import run
 
-        if argv is None:  # an application that kvctl imports, and its children, read the process's own variables
+        # Update os.environ itself, because an application that kvctl imports, and its child processes, read the
+        # endpoints there.
+        if argv is None:
             os.environ.update(absolute_endpoints(os.environ))
         own = system_streams() if stdin is None or stdout is None or stderr is None else (stdin, stdout, stderr)
         streams = (stdin or own[0], stdout or own[1], stderr or own[2])
@@ -71,7 +73,8 @@ def main(
     if argv is None:
         # All output is flushed. Skip interpreter shutdown: it takes longer than a get, and fails on the thread that
         # reads stdin for an interactive watch.
-        os._exit(code if code < 2**31 else code - 2**32)  # exit codes are unsigned on Windows
+        # Windows exit codes are unsigned, but os._exit takes a signed 32-bit integer.
+        os._exit(code if code < 2**31 else code - 2**32)
     return code
 
 

@@ -47,7 +47,9 @@ def run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], envi
             _load(command.run)(invocation)
         except InputTooLargeError as error:
             raise bad_args(str(error)) from None
-        except (UnicodeEncodeError, TypeError) as error:  # from protobuf and orjson; the text may be a password
+        except (UnicodeEncodeError, TypeError) as error:
+            # protobuf and orjson raise these errors for text that is not UTF-8. The message omits that text, which may
+            # be a password.
             if "surrogates not allowed" not in str(error):
                 raise
             raise bad_args("an argument is not UTF-8: check its encoding; keys and values may be any bytes") from None
@@ -56,7 +58,8 @@ def run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], envi
         if error.text is not None:
             for line in (f"Error: {error.text}", *error.more):
                 _say(stderr, readable(line, keep="\t") + "\n")
-        if invocation.missing_permission and stderr.isatty():  # scripts must see only etcdctl's output
+        # Print hints only on a terminal, because scripts must see the same output as from etcdctl.
+        if invocation.missing_permission and stderr.isatty():
             _say(stderr, f"{readable(invocation.missing_permission)}\n")
         elif error.code in (EXIT_ERROR, EXIT_BAD_CONNECTION) and stderr.isatty():
             _point_to_manual(stderr, error.text)

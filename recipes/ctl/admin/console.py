@@ -129,7 +129,8 @@ def _stop_at_eof(source: int, loop: asyncio.AbstractEventLoop, stop: asyncio.Eve
     """Set ``stop`` at end of input. Runs in a thread, because the Windows event loop cannot poll a pipe."""
     while os.read(source, 4096):
         pass
-    with suppress(RuntimeError):  # the loop is already closed
+    # A RuntimeError means that the loop is already closed.
+    with suppress(RuntimeError):
         loop.call_soon_threadsafe(stop.set)
 
 

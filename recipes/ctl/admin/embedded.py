@@ -71,11 +71,13 @@ def _stop(files: EmbeddedFiles) -> None:
     is_ordered = False
     while _is_locked(files.server_lock):
         if not is_ordered:
-            with suppress(FileNotFoundError):  # it is still starting, or already exiting
+            # The address file is missing if the server is still starting or is already exiting.
+            with suppress(FileNotFoundError):
                 os.unlink(files.address)
                 is_ordered = True
         elif os.path.exists(files.address):
-            return  # a client has started the next one
+            # The address file is back, so the server has stopped and a client has started a new one.
+            return
         if time.monotonic() >= give_up_at:
             raise TimeoutError(
                 f"the embedded server has not stopped in {EMBEDDED_START_SECONDS_MAX:g} s; its log is {files.log}"
@@ -95,7 +97,8 @@ def _files(invocation: Invocation) -> EmbeddedFiles:
 
 def _is_locked(path: str) -> bool:
     try:
-        os.stat(path)  # locking would create it
+        # Check that the file exists first, because locking would create it.
+        os.stat(path)
     except (FileNotFoundError, NotADirectoryError):
         return False
     lock = try_lock(path, shared=False)

@@ -34,7 +34,8 @@ def elections(invocation: Invocation) -> None:
 def release(invocation: Invocation) -> None:
     """Print a lock's holder and delete its key. The lease is not revoked: other keys may be attached to it."""
     name = one_name(invocation, "lock")
-    if name is None:  # treat "release" as an ordinary prefix
+    # Without a name, treat the word "release" as a prefix of the locks to list.
+    if name is None:
         command = kvctl_command("locks release", "NAME", namespace=invocation.flags.text("namespace"))
         invocation.eprint(f"to release a lock, specify its name: {command}")
         invocation.words.append("release")
@@ -65,7 +66,8 @@ def release(invocation: Invocation) -> None:
 async def _read(client: Client, prefix: str) -> tuple[list[Queue], set[str]]:
     """Return the wait queues under a prefix, and the keys of their holders."""
     found = await queues(client, prefix)
-    # The prefix "db/write" leaves out the readers that a writer waits for.
+    # A prefix such as "db/write" covers only part of a read-write lock. Read the whole lock, because a writer may be
+    # waiting for its readers.
     partial = {name for queue in found if not (name := f"{split_name(queue.name)[0]}/").startswith(prefix)}
     related = await queues(client, min(partial)) if partial else found
     return found, {one.key for state in await lock_states(client, related) for one in state.holders}

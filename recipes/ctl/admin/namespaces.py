@@ -62,7 +62,8 @@ def listed(
                         invocation.eprint(f"Warning: {what}. {advice}")
                     for hint in [] if found else await _hints(client, kind, name):
                         invocation.eprint(hint)
-        except (RecipeError, TimeoutError) as error:  # the list itself is still correct
+        except (RecipeError, TimeoutError) as error:
+            # The hints are optional, and the list is correct without them.
             logger.debug("failed to read the hints for a list: %r", error)
         return found
 
@@ -101,7 +102,8 @@ async def _warn_of_missing_arguments(invocation: Invocation, client: Client, kin
 
     A script that lists its queue named "jobs" is correct, and gets no warning.
     """
-    if invocation.stderr.isatty():  # a terminal has been shown the subcommand's usage already
+    # On a terminal, the subcommand's usage has already been shown.
+    if invocation.stderr.isatty():
         return
     subcommand = next((child for child in invocation.command.children if child.name == name), None)
     if subcommand is not None and not await _exists(client, kind, name):

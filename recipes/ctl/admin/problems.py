@@ -37,7 +37,8 @@ def run(invocation: Invocation) -> None:
     notes = list(filter(_is_note, alerts))
     is_for_person = is_table_on_terminal(invocation)
     if not is_for_person:
-        # A script that watches production must not react to the namespace staging/, or get advice on every run.
+        # For a script, leave out advice and the alerts of nested namespaces. A script that watches production must not
+        # react to a namespace such as staging/.
         nested = [one for one in alerts if one.namespace not in ("", namespace) and not _is_note(one)]
         alerts = [one for one in alerts if one.namespace in ("", namespace)]
         notes = [*(note for note in notes if note.kind == NOT_CHECKED), *_namespace_notes(nested)]

@@ -114,7 +114,8 @@ def _row(name: str, state: QueueState, results: TaskResults, *, is_terminal: boo
     for cause in causes(name, state):
         separator = " " if cause.name == "paused" else ": "
         described.append(cause.name + (separator + cause.detail if cause.detail else ""))
-    if is_terminal and state.retrying and not described:  # scripts may rely on "ok"
+    # Show "retrying" only on a terminal, because scripts may rely on the state "ok".
+    if is_terminal and state.retrying and not described:
         described = ["retrying"]
     if state.retries.error and not state.is_failing:
         described = [*(described or ["ok"]), f"last error: {last_error(state)}"]

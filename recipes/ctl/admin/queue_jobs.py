@@ -48,7 +48,8 @@ def jobs(invocation: Invocation) -> None:
         _print_job(invocation, *words)
     elif len(words) <= 1 and job_id:
         _print_job(invocation, words[0] if words else None, job_id)
-    elif len(words) == 1 and origin_of(words[0]) is not None:  # a generated id
+    elif len(words) == 1 and origin_of(words[0]) is not None:
+        # The argument has the form of a generated job id, so it is not a queue's name.
         _print_job(invocation, None, words[0])
     elif len(words) == 1:
         _print_page(invocation, *words)

@@ -23,7 +23,8 @@ def run(invocation: Invocation) -> None:
     service = one_name(invocation, "service")
     workers = listed(invocation, RecipeKind.WORKERS, lambda client: list_workers(client, service), service)
     now = time.time()
-    as_json = cache(asdict)  # a fleet repeats the same few handlers
+    # Cache the conversion, because many workers have the same few handlers.
+    as_json = cache(asdict)
     records = []
     for worker in workers:
         record = _record(worker)

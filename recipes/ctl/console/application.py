@@ -48,5 +48,6 @@ def make_application(options: Options, sessions: SessionStore, port: int) -> App
         xsrf_cookies=True,
         xsrf_cookie_name=f"{prefix}-token",
         xsrf_cookie_kwargs={"httponly": True, "samesite": "Lax", "secure": bool(options.cert_file)},
-        log_function=lambda handler: None,  # handlers log their own failures
+        # Turn off Tornado's access log, because the handlers log their own failures.
+        log_function=lambda handler: None,
     )

@@ -53,7 +53,8 @@ async def follow(
         began = now()
         was_in_doubt = ctx.monitor.in_doubt.is_set()
         try:
-            # Any later change triggers a render, whether or not the following read saw it.
+            # Get the revision before reading the page. Any later change then triggers another render, whether or not
+            # the read saw it.
             since = (await ctx.kv.maintenance.status()).revision + 1 if needs_cluster else 0
             page = await show(ctx)
         except (RecipeError, RequestError, LookupError, ValueError) as error:
@@ -61,7 +62,8 @@ async def follow(
             in_trouble = True
             await retry.backoff()
             continue
-        outage.clear()  # the cluster is back, though the monitor may not have noticed yet
+        # The read has succeeded, so the cluster is reachable again even if the monitor has not noticed yet.
+        outage.clear()
         rendered = render(page, ctx)
         changes = _changes(rendered, shown, digest)
         if changes or in_trouble:
@@ -109,7 +111,8 @@ async def _first_event(watcher: Watcher) -> None:
     try:
         await anext(watcher)
     except CompactedError:
-        pass  # treat it as a change
+        # Events may have been missed, so treat the compaction as a change.
+        pass
     except ClientError as error:
         logger.debug("cannot watch a page's keys, falling back to polling: %s", error)
         await asyncio.Event().wait()

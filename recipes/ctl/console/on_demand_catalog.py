@@ -40,11 +40,14 @@ class OnDemandCatalog:
             try:
                 await self._live.check_access()
             except ClientError as error:
-                if not is_transient(error):  # the catalog reports outages itself
+                # Keep the catalog after a transient error, because it reports outages itself.
+                if not is_transient(error):
                     self._stop()
         for task in [task for task in self._tasks if task.done()]:
             self._tasks.remove(task)
-            if not task.cancelled():  # a bug: raise it, and restart on the next call
+            # A task that ended without being cancelled has hit a bug. Raise its error; the next call starts a new
+            # catalog.
+            if not task.cancelled():
                 self._stop()
                 task.result()
         live = self._live

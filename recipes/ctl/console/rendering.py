@@ -75,7 +75,8 @@ def hidden(**arguments: Argument) -> str:
     for name, value in arguments.items():
         raw = to_bytes(str(value) if isinstance(value, int) else value or b"")
         text = raw.decode(errors="replace")
-        if text.encode() != raw or not text.isprintable():  # a form field cannot hold such a key
+        # A form field cannot hold invalid UTF-8 or control characters, so send such a value as base64.
+        if text.encode() != raw or not text.isprintable():
             name, text = f"{name}{BASE64}", urlsafe_b64encode(raw).decode()
         if text:
             fields.append(f'<input type="hidden" name="{xhtml_escape(name)}" value="{xhtml_escape(text)}">')

@@ -65,12 +65,15 @@ class Console:
         self._server = HTTPServer(
             application,
             max_body_size=REQUEST_BYTES_MAX,
-            ssl_options=tls if self._options.cert_file else None,  # reloaded for each connection
+            # Given file names instead of a context, Tornado reloads the certificate for each connection.
+            ssl_options=tls if self._options.cert_file else None,
         )
         try:
-            await self._visitors.anonymous.monitor.start()  # before that, pages would report an unreachable cluster
+            # Start the monitor before accepting requests, or the first pages would report an unreachable cluster.
+            await self._visitors.anonymous.monitor.start()
         finally:
-            self._server.add_sockets(sockets)  # the server closes them
+            # Add the sockets even after a failure, so that closing the server closes them.
+            self._server.add_sockets(sockets)
         return self
 
     async def close(self) -> None:

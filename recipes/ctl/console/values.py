@@ -73,7 +73,7 @@ def show(value: bytes, key: bytes = b"") -> FormattedValue:
         if fields:
             return _cut("protobuf", fields)
         return FormattedValue("bytes", hexadecimal(value[:HEX_BYTES_MAX]), len(value) > HEX_BYTES_MAX)
-    # A form cannot preserve mixed line endings.
+    # A value with mixed line endings is not editable as text, because a form cannot preserve them.
     windows = text.count("\r\n")
     can_edit = windows in (0, text.count("\n")) and windows == text.count("\r")
     kind = _kind_of(text, key) if len(value) <= GUESS_BYTES_MAX else "text"
@@ -128,7 +128,7 @@ def _coloured(text: str) -> str:
     return "".join(parts)
 
 
-# bytes
+# The functions below display binary values.
 
 
 def hexadecimal(value: bytes) -> str:
@@ -145,7 +145,7 @@ def hexadecimal(value: bytes) -> str:
     return "\n".join(lines)
 
 
-# protobuf
+# The functions below display protobuf messages.
 
 
 def _fields_of(value: bytes) -> str:

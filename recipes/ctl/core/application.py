@@ -43,7 +43,8 @@ def connected(invocation: Invocation, work: Callable[[Client], Coroutine[None, N
     except (RecipeError, LookupError) as error:
         raise CommandError(EXIT_ERROR, str(error.args[0] if isinstance(error, LookupError) else error)) from None
     except UnicodeEncodeError:
-        raise  # reported by the entry point
+        # This is a subclass of ValueError, but `dispatch` has a better message for it.
+        raise
     except ValueError as error:
         raise bad_args(str(error)) from None
 

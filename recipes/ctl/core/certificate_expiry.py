@@ -22,7 +22,8 @@ POLL_SECONDS = 60.0
 def warning_of_expiry(path: str) -> Iterator[None]:
     """During the block, log one warning for each certificate in a file that becomes due for renewal."""
     ended = threading.Event()
-    if os.path.isfile(path):  # A pipe can be read only once.
+    # Monitor only a regular file, because a pipe can be read only once.
+    if os.path.isfile(path):
         threading.Thread(target=_poll, args=(path, ended), name="kvctl-certificate", daemon=True).start()
     try:
         yield
@@ -33,9 +34,11 @@ def warning_of_expiry(path: str) -> Iterator[None]:
 def _poll(path: str, ended: threading.Event) -> None:
     reported_expiry = None
     while not ended.is_set():
-        with suppress(OSError):  # The file is being replaced. If it stays unreadable, the next connection says so.
+        # The file may be unreadable while it is being replaced. If it stays so, the next connection reports the error.
+        with suppress(OSError):
             if (certificate := read_certificate(path)) is None:
-                return  # It has been logged that this file is not monitored.
+                # `read_certificate` has already logged that this file cannot be monitored.
+                return
             if certificate.is_due and certificate.expires_at != reported_expiry:
                 reported_expiry = certificate.expires_at
                 certificate.warn_if_due()

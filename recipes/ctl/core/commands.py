@@ -145,9 +145,13 @@ class Command:
         for child in self.children:
             if child.name == name:
                 return child
-            if name and child.name.startswith(name) and not self.run:  # else it may be an argument of this command
+            # Accept an abbreviation only if this command cannot run by itself. Otherwise the word may be one of its
+            # arguments.
+            if name and child.name.startswith(name) and not self.run:
                 close.append(child)
-        if len(close) > 1:  # abbreviations that work in etcdctl must keep working
+        # If the abbreviation is ambiguous, prefer etcdctl's commands, so that abbreviations that work there work here
+        # too.
+        if len(close) > 1:
             close = [child for child in close if child._is_of_etcdctl()]
         return close[0] if len(close) == 1 else None
 

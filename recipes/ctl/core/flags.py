@@ -81,7 +81,7 @@ class FlagSet:
         self._values: dict[str, Value] = {name: flag.default for name, flag in self._flags.items()}
         self.given: set[str] = set()
 
-    # reading
+    # The methods below return the values of flags.
 
     def text(self, name: str) -> str:
         """Return a string flag."""
@@ -115,7 +115,7 @@ class FlagSet:
         """Return whether the flag is declared."""
         return name in self._flags
 
-    # parsing
+    # The methods below parse the command line.
 
     def set(self, name: str, text: str) -> None:
         """Parse a value and assign it to a flag.
@@ -192,7 +192,8 @@ class FlagSet:
             self.set(flag.name, text)
 
     def _suggestion(self, name: str) -> str:
-        from difflib import get_close_matches  # only needed on errors
+        # Import the module here, because only this error needs it and each import delays the start of every command.
+        from difflib import get_close_matches
 
         found = get_close_matches(name.lower(), self._flags, n=1)
         return f" (did you mean --{found[0]}?)" if found else ""

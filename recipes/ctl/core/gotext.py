@@ -58,13 +58,15 @@ def unquote(literal: bytes) -> bytes:
     if re.fullmatch(rb"`[^`]*`", literal):
         return literal[1:-1].replace(b"\r", b"")
     if re.fullmatch(rb'"(?:[^"\\\n]|%b)*+"' % _ESCAPE, literal):
-        with suppress(UnicodeError):  # A surrogate, or a number beyond Unicode.
+        # An escape is invalid if it names a surrogate or a number beyond the Unicode range.
+        with suppress(UnicodeError):
             return re.sub(_ESCAPE, _unescape, literal[1:-1])
     raise ValueError("invalid syntax")
 
 
 def _unescape(escape: re.Match[bytes]) -> bytes:
-    is_character = escape[0][1] in b"uU"  # Any other escape stands for one byte.
+    # The escapes \u and \U stand for a character. Any other escape stands for one byte.
+    is_character = escape[0][1] in b"uU"
     return escape[0].decode("unicode_escape").encode("utf-8" if is_character else "latin-1")
 
 
@@ -195,5 +197,6 @@ def human_bytes(size: int) -> str:
 
 def json_string(text: str) -> str:
     """Format a JSON string as ``encoding/json`` does, escaping HTML characters."""
-    literal = re.sub("[\ud800-\udfff]", r"\\ufffd", json.dumps(text, ensure_ascii=False))  # bytes that are not UTF-8
+    # Surrogates stand for bytes that are not valid UTF-8. Go writes the replacement character for those.
+    literal = re.sub("[\ud800-\udfff]", r"\\ufffd", json.dumps(text, ensure_ascii=False))
     return re.sub("[<>&\u2028\u2029]", lambda found: f"\\u{ord(found[0]):04x}", literal)

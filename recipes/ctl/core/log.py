@@ -50,11 +50,15 @@ class BackgroundLog(io.TextIOBase):
     def _write_pending(self) -> None:
         reported = 0
         while (text := self._pending.get()) is not None:
-            if self._pending.qsize() <= 1 and (count := self._dropped - reported):  # the last may be the end marker
+            # Report the dropped lines once the queue has emptied. One remaining item is allowed, because it may be the
+            # end marker.
+            if self._pending.qsize() <= 1 and (count := self._dropped - reported):
                 reported += count
                 text += f"{count} log lines were dropped: the reader of stderr was too slow\n"
-            data = readable(text, keep="\n\t").encode()  # lines quote names and errors from the store
-            with suppress(OSError):  # closed pipe or full disk: there is nowhere to report it, so carry on
+            # Escape control characters, because log lines quote names and errors from the store.
+            data = readable(text, keep="\n\t").encode()
+            # A closed pipe or a full disk cannot be reported anywhere, so the line is dropped.
+            with suppress(OSError):
                 write_unbuffered(self._stream, data)
 
 
@@ -64,5 +68,6 @@ def write_unbuffered(stream: BinaryIO, data: bytes) -> None:
     while data:
         if (count := raw.write(data)) is not None:
             data = data[count:]
-        elif sys.platform != "win32":  # a program that shares the pipe has made it non-blocking
+        elif sys.platform != "win32":
+            # A program that shares the pipe has made it non-blocking, so wait until it is writable.
             select.select([], [raw], [])

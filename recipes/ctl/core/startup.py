@@ -38,7 +38,8 @@ def restore_locale() -> None:
     try:
         with open("/proc/self/environ", "rb", buffering=0) as file:
             original = [entry for entry in file.readall().split(b"\0") if entry.startswith(b"LC_CTYPE=")]
-    except OSError:  # without /proc, the user's value is indistinguishable from Python's
+    except OSError:
+        # Without /proc, there is no way to tell the user's value from the one that Python has set.
         return
     if original:
         os.environ["LC_CTYPE"] = os.fsdecode(original[0].partition(b"=")[2])
@@ -66,6 +67,7 @@ def fork_if_init() -> None:
                 if ended[0] == child:
                     status = os.waitstatus_to_exitcode(ended[1])
                     os._exit(status if status >= 0 else 128 - status)
-        # The process group is shared, so the child has already received its own and the keyboard's group signals.
+        # Forward the signal, unless the child sent it or it came from the keyboard. The child is in the same process
+        # group, so it has already received those.
         elif received.si_pid != child and (received.si_code != SI_KERNEL or received.si_signo == signal.SIGHUP):
             os.kill(child, received.si_signo)

@@ -64,7 +64,7 @@ class Acquisition:
         invocation = self._invocation
         try:
             invocation.client().reach(invocation.timeout)
-            # The blocking client has authenticated already.
+            # Reuse the token of kvctl's blocking client, which has already authenticated.
             config = replace(invocation.settings().channel_config(), token=invocation.client().token or None)
             with invocation.background_log():
                 asyncio.run(self._take(config))
@@ -104,20 +104,23 @@ class Acquisition:
         value = f"{author()}:{os.getpid()}" if self._value is None else self._value
         # etcdctl accepts the empty name, which the recipes reject.
         contender = Contender(session.client, name or b"/", session, value, Exclusive(name + b"/"))
-        contender.key = b"%b/%x" % (name, session.lease_id)  # scripts parse the lease ID from the key
+        # Name the key as etcdctl does, because scripts parse the lease ID from it.
+        contender.key = b"%b/%x" % (name, session.lease_id)
         if flags.on("try"):
             if not (was_free := await contender.enter_if_free()):
                 raise await self._not_free(session.client, name)
         else:
 
-            async def limit_wait() -> None:  # a free lock is taken even after the deadline
+            async def limit_wait() -> None:
+                # The deadline applies only once the wait begins, so a free lock is acquired even after it.
                 limit.reschedule(deadline)
 
             try:
                 async with asyncio.timeout(None) as limit:
                     was_free = await contender.acquire(before_waiting=limit_wait)
             except TimeoutError:
-                if not limit.expired():  # a request has timed out, not the wait
+                # If the deadline has not expired, a request has timed out, and not the wait for the lock.
+                if not limit.expired():
                     raise
                 await session.close()
                 raise await self._not_free(session.client, name) from None
@@ -145,7 +148,9 @@ class Acquisition:
         if not lost.is_set():
             return
         if not session.lost.is_set():
-            with suppress(ClientError):  # the key was deleted with its lease
+            # Check whether the lease still exists. If it does not, the key was deleted with it, and the error below
+            # applies.
+            with suppress(ClientError):
                 await session.client.lease_ttl(session)
                 raise CommandError(EXIT_ERROR, str(held.lost_error()))
         raise CommandError(EXIT_ERROR, LOST_TEXT if self._what == "lock" else f"elect: {LOST_TEXT}")

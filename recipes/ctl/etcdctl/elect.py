@@ -21,7 +21,8 @@ def run(invocation: Invocation) -> None:
     """Campaign with a proposal, or observe."""
     listen, owner = invocation.flags.on("listen"), owner_of(invocation)
     names, program = split_program(invocation)
-    if not names or (len(names) == len(program) == 1 and owner is None):  # as etcdctl parses it
+    # Parse `elect NAME -- WORD` as etcdctl does: the word is the proposal, and not a program.
+    if not names or (len(names) == len(program) == 1 and owner is None):
         if names:
             invocation.eprint(f"{program[0]!r} is treated as the proposal; to run it, put a proposal before --")
         names, program = invocation.words, []
@@ -74,7 +75,8 @@ def _proclamations(
     )
     response = client.call("KV/Range", oldest, rpc_pb2.RangeResponse, timeout)
     header, candidates = response.header, list(response.kvs)
-    if candidates and not candidates[0].lease:  # ordinary data stored under the election's prefix
+    # A key without a lease is ordinary data under the election's prefix, so search for the real candidates.
+    if candidates and not candidates[0].lease:
         search = LeaseSearch(prefix)
         while search.pending:
             search.receive(client.call("KV/Txn", search.request(), rpc_pb2.TxnResponse, timeout))

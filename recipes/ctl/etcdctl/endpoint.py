@@ -65,7 +65,8 @@ def _health(invocation: Invocation, client: Client) -> Health:
     try:
         client.authenticate()
         started = time.perf_counter_ns()
-        with _unless_denied():  # a denied read also went through consensus
+        # A denied read also shows that the member is healthy, because it went through consensus.
+        with _unless_denied():
             client.call("KV/Range", rpc_pb2.RangeRequest(key=b"health"), rpc_pb2.RangeResponse, invocation.timeout)
         took = time.perf_counter_ns() - started
         error_text = _unhealthy_reason(client, invocation.timeout)
@@ -87,7 +88,8 @@ def _unhealthy_reason(client: Client, seconds: float) -> str:
         if alarms := client.call("Maintenance/Alarm", request, rpc_pb2.AlarmResponse, seconds).alarms:
             return "Active Alarm(s): " + "".join(f"{rpc_pb2.AlarmType.Name(member.alarm)} " for member in alarms)
     with _unless_denied():
-        # Otherwise a rolling restart that relies on this check would take down a second voter.
+        # A member that cannot vote yet counts as unhealthy. Otherwise a rolling restart that relies on this check would
+        # take down a second voter.
         answer = client.call("Maintenance/Status", rpc_pb2.StatusRequest(), rpc_pb2.StatusResponse, seconds)
         if NO_VOTE_YET in answer.errors:
             return NO_VOTE_YET
@@ -138,7 +140,9 @@ def _read_metrics(invocation: Invocation, endpoint: str) -> tuple[bytes | None, 
     tls = invocation.client().tls
     (address,) = invocation.settings().channel_config([endpoint]).endpoints
     if tls is not None:
-        tls.set_alpn_protocols(["http/1.1"])  # a second context would ask for a passphrase again
+        # Reuse the client's TLS context for HTTP/1.1, because creating a second one would ask for the key's passphrase
+        # again.
+        tls.set_alpn_protocols(["http/1.1"])
     try:
         return read_metrics(address, tls, invocation.settings().dial_timeout)
     finally:
@@ -158,7 +162,9 @@ def _warn_of_history(invocation: Invocation, status: rpc_pb2.StatusResponse, met
         request = rpc_pb2.RangeRequest(key=b"health", revision=revision, count_only=True, serializable=True)
         try:
             invocation.client().call("KV/Range", request, rpc_pb2.RangeResponse, invocation.timeout)
-        except CallError:  # compacted; or this user cannot check, which must not fail the command
+        except CallError:
+            # Either the revision is compacted, or this user may not check it. Neither is a reason to warn or to fail
+            # the command.
             return
         invocation.eprint(f"Warning: {space.NEVER_COMPACTED}. {space.COMPACTION_ADVICE}")
 
@@ -220,7 +226,8 @@ def _warn_of_hash_mismatch(invocation: Invocation, answers: Sequence[tuple[str, 
     first: dict[tuple[int, int], tuple[str, int]] = {}
     for endpoint, answer in answers:
         if not answer.hash_revision:
-            continue  # etcd 3.5 does not report it
+            # etcd 3.5 does not report the hash's revision, so its hashes cannot be compared.
+            continue
         known, value = first.setdefault((answer.compact_revision, answer.hash_revision), (endpoint, answer.hash))
         if value != answer.hash:
             invocation.eprint(

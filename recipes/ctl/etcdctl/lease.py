@@ -106,7 +106,8 @@ def _is_output_stalled(invocation: Invocation) -> bool:
         return False
     try:
         return not select.select([], [invocation.stdout], [], 0)[1]
-    except io.UnsupportedOperation:  # an in-memory stream
+    except io.UnsupportedOperation:
+        # An in-memory stream has no file descriptor, and never blocks.
         return False
 
 

@@ -35,10 +35,12 @@ def acquire(invocation: Invocation, value: bytes | None, program: list[str], *, 
     if flags.on("try") and "timeout" in flags.given:
         raise bad_args("--try and --timeout are mutually exclusive: --try does not wait")
     for flag in ("timeout", "kill-after"):
-        seconds_of(invocation, flag)  # validate before waiting
+        # Validate the flag now, before waiting for the lock.
+        seconds_of(invocation, flag)
     if stop_signal_of(invocation) and (not watched or flags.on("keep-running")):
         raise bad_args("--stop-signal has no effect with --keep-running or --stop-on-loss: use only one of them")
     with closing(WatchdogLink()) if program and watched and not flags.on("keep-running") else nullcontext() as link:
-        from recipes.ctl.etcdctl.contender import Acquisition  # loads while the watchdog starts
+        # Import this module here, so that it loads while the watchdog process is starting.
+        from recipes.ctl.etcdctl.contender import Acquisition
 
         Acquisition(invocation, value, program, link).take()

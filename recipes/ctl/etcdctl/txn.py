@@ -87,7 +87,8 @@ class _Script:
 
     def section(self) -> Iterator[bytes]:
         """Read up to an empty line."""
-        text = bytearray()  # a list would take twenty times the size of short lines
+        # Collect the lines in one buffer, because a list of short lines would take twenty times as much memory.
+        text = bytearray()
         while (line := self._line()).strip():
             text += line
         return map(bytes.strip, BytesIO(text))
@@ -131,7 +132,7 @@ def parse_compare(line: bytes) -> rpc_pb2.Compare:
             raise CommandError(EXIT_INVALID_INPUT, f"invalid txn compare request: {text}") from None
     result = _RESULTS.get(operator)
     if result is None:
-        # etcdctl panics here, with this exit code.
+        # etcdctl panics on an unknown operator, so use the exit code of that panic.
         raise CommandError(EXIT_BAD_CONNECTION, f"malformed comparison: {text} (unknown operator {operator})")
     compare.result = result
     if kind == rpc_pb2.Compare.VALUE:

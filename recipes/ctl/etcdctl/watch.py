@@ -159,7 +159,7 @@ def _run_program(invocation: Invocation, program: list[str], revision: int, even
         raise CommandError(EXIT_ERROR, None)
 
 
-# interactive
+# The rest of this module implements the interactive mode.
 
 
 class _Input:

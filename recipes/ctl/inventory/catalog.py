@@ -219,6 +219,7 @@ def _text_of(role: KeyRole, kv: kv_pb2.KeyValue) -> str | None:
             return Native().decode(role.name, role.rest, kv.value).status.value
         except ValueError:
             return None
-    if role.part == "runs":  # the owner and the state, without a traceback or a program's output
+    # Keep only a run's owner and state, and drop its traceback or its program's output.
+    if role.part == "runs":
         return " ".join(kv.value.decode(errors="replace").split(" ", 3)[:3])
     return kv.value.decode(errors="replace")

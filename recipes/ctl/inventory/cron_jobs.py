@@ -173,7 +173,8 @@ async def _read_job(client: Client, job: str) -> CronJob:
         schedule=None if declaration is None else declaration.schedule,
         zone=None if declaration is None else declaration.zone,
         next=None if state.next_time is None else time_text(state.next_time),
-        # Only a worker records a missed run, so without one there is no record yet.
+        # Only a worker records a missed run. An overdue job has no worker, so show it as missed although no record says
+        # so.
         outcome=_last_outcome(recent) if state.overdue_since is None else MISSED,
     )
 
@@ -191,7 +192,8 @@ def _last_claimed(seen: TxnResult) -> str | None:
 
 def _last_scheduled(recent: Sequence[CronRun]) -> float | None:
     for run in recent:
-        with suppress(ValueError):  # not a valid date, so a foreign key
+        # Skip a key that is not a valid date, because another program must have written it.
+        with suppress(ValueError):
             if not run.is_manual:
                 return datetime.fromisoformat(run.time).timestamp()
     return None
@@ -242,7 +244,8 @@ async def _read_runs(client: Client, job: str, limit: int = 0) -> TxnResult:
 def _runs_in(seen: TxnResult) -> list[CronRun]:
     begun = {}
     for item in seen.range(1):
-        with suppress(ValueError):  # the job's workers report it; the other jobs must still be listed
+        # Skip an invalid record, so that the other jobs are still listed. The job's workers report it.
+        with suppress(ValueError):
             begun[_time(item.key)] = parse_open_run(item)
     claimed = {_time(item.key) for item in seen.range(2)}
     found = []
@@ -262,7 +265,8 @@ def _runs_in(seen: TxnResult) -> list[CronRun]:
         found.append(
             CronRun(time, process.partition(" ")[0], state, _number(seconds), tries, report, RunError.decode(details))
         )
-    # As text, a manual run sorts before a scheduled one in the same second.
+    # Remove the "Z" before sorting. A manual run's time has a fraction, so it would otherwise sort before a scheduled
+    # run in the same second.
     return sorted(found, key=lambda run: run.time.removesuffix("Z"), reverse=True)
 
 

@@ -67,10 +67,13 @@ def job_state(
         times = parse_schedule(declaration.schedule, declaration.zone)
         next_time = times.next(from_timestamp(now))
         expected = times.next(from_timestamp(max(declaration.since, last_time or 0))).timestamp()
-    except (ValueError, OverflowError, OSError):  # a zone without a name, or one that this machine does not know
+    except (ValueError, OverflowError, OSError):
+        # The times cannot be computed if the zone has no name, or if this machine does not know it.
         return JobState(ACTIVE if worker_lists or name == ITERATORS else NO_WORKER, declaration)
     is_overdue = expected + declaration.late < now
-    has_live_iterator = name == ITERATORS and not is_overdue  # iterators are not listed as workers
+    # A process that iterates over the job is not listed as a worker, so assume that one is alive unless a run is
+    # overdue.
+    has_live_iterator = name == ITERATORS and not is_overdue
     if worker_lists or has_live_iterator:
         return JobState(ACTIVE, declaration, next_time)
     return JobState(NO_WORKER, declaration, overdue_since=expected if is_overdue else None)

@@ -28,6 +28,8 @@ async def _is_deleted(client: Client, key: str) -> bool:
         return False
     try:
         history = await ConfigReader(client, key).history()
-    except (ConfigInvalidError, ValueError):  # another program wrote these keys
+    except (ConfigInvalidError, ValueError):
+        # These keys are not a valid history, so another program must have written them.
         return False
-    return any(entry.in_force for entry in history)  # otherwise it was staged, but never published
+    # If no version was ever active, the configuration was only staged and never published, so nothing was deleted.
+    return any(entry.in_force for entry in history)

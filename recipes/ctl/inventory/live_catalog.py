@@ -146,7 +146,8 @@ class LiveCatalog(WatchSink):
         """
         try:
             while self.problem:
-                with suppress(CompactedError):  # the next scan reads a newer revision
+                # After a compaction, scan again at a newer revision.
+                with suppress(CompactedError):
                     await self._read_all()
                     self.problem = ""
         finally:
@@ -222,8 +223,10 @@ class LiveCatalog(WatchSink):
         else:
             read = (queue_backlog if resource.kind is RecipeKind.QUEUE else pool_backlog)(client, resource.name)
         if resource.backlog.is_empty:
-            resource.backlog = Backlog()  # it must not look empty while it is being counted
-        resource.is_stale = False  # before the read: a change during it makes it stale again
+            # Reset the backlog to unknown, so that it does not look empty while it is being counted.
+            resource.backlog = Backlog()
+        # Clear the flag before the read, so that a change during the read sets it again.
+        resource.is_stale = False
         backlog = await if_permitted(read, Backlog())
         backlog.written = await self._written(backlog.revisions)
         took = time.monotonic() - began
@@ -260,7 +263,8 @@ class LiveCatalog(WatchSink):
         self._with_reports = tuple(one.name for one in self._configurations() if one.parts["refused"])
         self._in_use = tuple(one.name for one in self._configurations() if has_readers_and_history(one))
         changed = self._changed
-        self._changed = set()  # events that arrive during the reads belong to the next round
+        # Start a new set, so that events that arrive during the reads are handled in the next round.
+        self._changed = set()
         for key in changed:
             if key in self._with_reports and (found := await _refused(self._client, key)):
                 self.refused[key] = found
@@ -275,7 +279,7 @@ class LiveCatalog(WatchSink):
             deleted.update(compress(some, await asyncio.gather(*(is_deleted(self._client, key) for key in some))))
         return deleted
 
-    # WatchSink
+    # The methods below implement WatchSink.
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         now = time.time()
@@ -368,8 +372,9 @@ async def _refused(client: Client, key: str) -> RefusedConfiguration | None:
     current = tuple(one for one in told if one is not None and one.version in (document or fields, staged))
     if not current:
         return None
-    with suppress(ConfigInvalidError, ValueError):  # another program wrote these keys
-        # The reader removes the secrets that a reason may quote.
+    # If the keys are not a valid configuration, another program wrote them, so keep the rejections as they are.
+    with suppress(ConfigInvalidError, ValueError):
+        # Read the rejections through ConfigReader, which removes any secrets that their reasons quote.
         current = tuple(await if_permitted(ConfigReader(client, key, tree=bool(fields)).refusals(), current))
     return RefusedConfiguration(bool(fields), current) if current else None
 

@@ -186,7 +186,9 @@ def _cron_jobs(catalog: Catalog, now: float) -> _Samples:
         yield "timetable_last_run_failed", labels, alerts.is_in_use and statistics.last_run_failed(job)
         if taken := [run.due for run in statistics.outcomes(job) if run.state != MISSED]:
             yield "timetable_last_run_timestamp_seconds", labels, taken[-1]
-        may_alert = alerts.is_in_use or alerts.overdue_seconds > 0  # a rule compares the gap with the last run's age
+        # An alerting rule compares this gap with the age of the last run, so export it only for a job that should
+        # alert.
+        may_alert = alerts.is_in_use or alerts.overdue_seconds > 0
         if may_alert and (gap := statistics.longest_gap(job)):
             yield "timetable_longest_gap_seconds", labels, gap
     for task in catalog.all(RecipeKind.SCHEDULES):

@@ -24,7 +24,7 @@ async def names_below(client: Client, root: str) -> list[str]:
             for item in page:
                 name, slash, _ = item.key.removeprefix(root).partition("/")
                 names.append(name)
-                # "0" follows "/": skip this name's keys.
+                # Skip the remaining keys of this name. "0" is the character after "/" in ASCII.
                 start = to_bytes(f"{root}{name}0") if slash else item.raw_key + b"\0"
             if not page.more:
                 break

@@ -105,12 +105,15 @@ def permissions(recipe: str, name: str, *, namespace: str | bytes = "") -> tuple
     granted: dict[tuple[bytes, bytes], Access] = {}
     for access, pattern in RECIPES[recipe]:
         before, after = pattern.split("{}")
-        if is_prefix and after == "@":  # without its @, the range would be another recipe's, such as a partitioner's
+        # Skip a pattern that ends in "@" if the name is a prefix. The "@" would be dropped, and the range would then
+        # cover the keys of another recipe, such as a partitioner.
+        if is_prefix and after == "@":
             continue
         key = to_bytes(namespace) + to_bytes(before + name + ("" if is_prefix else after))
-        # The pattern decides, because a name may end in @ too.
+        # Look at the end of the pattern and not of the key, because the name itself may end in "@".
         end = prefix_end(key) if is_prefix or after.endswith(("/", "@")) else b""
-        # Under a prefix, several patterns become one range. Writing to it would include the keys that are read-only.
+        # With a prefix as the name, several patterns give the same range. Read-only access then wins, because write
+        # access would cover the read-only keys too.
         if granted.get((key, end)) != READ:
             granted[key, end] = access
     return tuple(Permission(access, key, end) for (key, end), access in granted.items())

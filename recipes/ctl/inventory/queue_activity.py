@@ -71,11 +71,14 @@ def states_in(catalog: Catalog, now: float) -> dict[Resource, QueueState]:
 
 
 def _observation(queue: Resource, now: float) -> Observation:
-    has_keys = bool(queue.parts["claims"] or queue.parts["waiting"])  # these are more recent than the counts
+    # Look at the consumers' keys in the catalog, which are more up to date than the backlog's counts.
+    has_keys = bool(queue.parts["claims"] or queue.parts["waiting"])
     had_consumer = now - queue.consumer_seen_at < BETWEEN_ITEMS_SECONDS
     return Observation(
         queue.backlog,
-        at=queue.backlog.read_at if queue.is_stale else now,  # since then, its oldest job may have started
-        has_consumer=has_keys or had_consumer or queue.is_inbox,  # an inbox waits for its worker by design
+        # Judge a stale backlog as of the time that it was read, because its oldest job may have started since.
+        at=queue.backlog.read_at if queue.is_stale else now,
+        # An inbox always counts as having a consumer, because it is meant to wait for its worker.
+        has_consumer=has_keys or had_consumer or queue.is_inbox,
         has_recovered=queue.finished_revision > queue.backlog.retries.since,
     )

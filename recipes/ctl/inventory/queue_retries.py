@@ -105,7 +105,8 @@ async def _from_delayed_keys(store: QueueStore, not_due: str, dead: Sequence[Tri
         if not (page.more and retries and listed < KEYS_MAX):
             break
         start = page[-1].key + "\0"
-    # The latest failure is among the first if backoffs differ, and among the last if they are the same.
+    # The keys are sorted by due time, so read the records at both ends. The latest failure is among the first if the
+    # backoffs differ, and among the last if they are equal.
     ends = {*moved[: PAGE_KEYS // 2], *moved[-PAGE_KEYS // 2 :]}
     failed |= await _failed_among(store, sorted(ends - failed.keys()))
     waiting = sum(key >= not_due for key in moved)

@@ -131,7 +131,8 @@ def _busy_slots(name: str, queues: Mapping[str, Observation], roster: Roster) ->
     else:
         return None
     jobs = sorted(job for queue in sharing for job in _running_jobs(queue, queues[queue]))
-    if not jobs:  # the slots are held by something other than jobs
+    # No job is running, so other kinds of handlers must be holding the slots.
+    if not jobs:
         return BusySlots(is_process_limit, limit, None, is_stalled=False)
     return BusySlots(is_process_limit, limit, jobs[0], is_stalled=(jobs[-1].seconds or 0) >= STALLED_SECONDS)
 

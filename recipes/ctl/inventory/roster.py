@@ -80,7 +80,7 @@ class Roster:
                     owner = Absence(service_in(key), handler.pool)
                     if key in in_use:
                         return owner
-        # A default name is SERVICE.FUNCTION.
+        # A handler's default name is SERVICE.FUNCTION, so the name may reveal its service.
         named = [service for service in map(service_in, self._lists) if name.startswith(f"{service}.")]
         service = owner.service or max(named, key=len, default="")
         are_complete = [self._declared[key][1] for key in in_use if service_in(key) == service]
@@ -104,7 +104,8 @@ class Roster:
 
     @cached_property
     def _serving(self) -> dict[str, list[Serving]]:
-        # A fleet shares a few lists of handlers, and hashing one is slow.
+        # Group the workers by the identity of their list of handlers. Many workers share a few lists, and hashing a
+        # list is slow.
         alike: defaultdict[tuple[int, int | None], list[WorkerInfo]] = defaultdict(list)
         for worker in self.workers:
             if worker.state == "running":

@@ -60,7 +60,8 @@ class SecretMask:
         for revision in (*sorted(set(revisions) - {0}), 0):
             waiting = iter([owner for owner in owners if (owner, revision) not in self._probed])
             self._probed.update((owner, revision) for owner in owners)
-            with suppress(CompactedError):  # the values of that revision are gone too
+            # A compacted revision can be skipped, because its values cannot be shown either.
+            with suppress(CompactedError):
                 while batch := list(islice(waiting, PROBES_MAX)):
                     for owner in await _with_markers(client, batch, revision):
                         await self._read_markers(client, owner, revision)
@@ -73,7 +74,8 @@ class SecretMask:
             except ClientError as error:
                 if error.code != Code.PERMISSION_DENIED:
                     raise
-                continue  # a role may cover only some of the auxiliary keys
+                # The user's role may cover only some of the auxiliary keys.
+                continue
             self.learn(KeyValue(key=key[len(client.namespace) :], value=one.value) for key, one in found.items())
 
     def redactor(self, key: str) -> Redactor:
@@ -125,7 +127,8 @@ class SecretMask:
             for name, text in kept.items():
                 key = f"{owner}/{name}" if name else owner
                 kept[name] = to_text(self.render(to_bytes(key), to_bytes(str(text))))
-        if "reason" in record:  # it may quote a value, and the rejected document is not at hand to find out
+        # Hide the reason, because it may quote a secret, and the rejected document is not available here to check that.
+        if "reason" in record:
             record["reason"] = "(see kvctl config history)"
         return to_bytes(json.dumps(record, indent=2, ensure_ascii=False))
 
@@ -136,7 +139,8 @@ async def _with_markers(client: Client, owners: list[str], revision: int) -> lis
     try:
         result = await client.txn(then=probes)
     except ClientError as error:
-        if error.code not in (Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT):  # the latter: a lower --max-txn-ops
+        # INVALID_ARGUMENT means that the server has a lower --max-txn-ops than this txn needs.
+        if error.code not in (Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT):
             raise
         return owners
     return [owner for index, owner in enumerate(owners) if result.range(index).first is not None]
@@ -150,7 +154,8 @@ def _split(key: str) -> tuple[str, str]:
     """
     for mark in (REFUSED, HISTORY, SCHEMA, STAGED):
         owner, found, rest = key.rpartition(mark)
-        is_prefix = mark.endswith("/")  # the other marks end their key
+        # A mark that ends in "/" is followed by more text. Any other mark must be at the end of the key.
+        is_prefix = mark.endswith("/")
         if found and (is_prefix or not rest):
             return owner, mark
     return key, ""

@@ -105,7 +105,8 @@ def overdue_revision(
         written = revision - report.restore_revision
         kept = written - written // 10
     elif 0 < raft_index < revision:
-        # Restored, at an unknown revision. The Raft log began there, but some of its entries wrote no revision.
+        # The revision exceeds the Raft index, so the store was restored, at an unknown revision. The Raft log began
+        # then, but only some of its entries wrote a revision.
         written = raft_index
         kept = written // 2
     else:

@@ -103,7 +103,8 @@ def _decode(value: bytes) -> ScheduleRecord | None:
 
 async def _outcomes(client: Client, task: str, job_ids: Sequence[str]) -> dict[str, tuple[str, RunError | None]]:
     """A scheduled call has headers, and so an attempt record for as long as it is in the queue."""
-    queue = QueueStore(client, task, max_tries=1, retry_delay=0, keep=None)  # only for its keys
+    # This store is used only to build the queue's keys, so its retry settings do not matter.
+    queue = QueueStore(client, task, max_tries=1, retry_delay=0, keep=None)
     reads = []
     for job_id in job_ids:
         origin = Origin.of(job_id)

@@ -45,7 +45,8 @@ class Timeline:
 
     def saw(self, revision: int, moment: float) -> None:
         """Record a sample of the current revision."""
-        if self._revisions and revision < self._revisions[-1]:  # the store was replaced
+        # A lower revision means that the store was replaced, so the earlier samples no longer apply.
+        if self._revisions and revision < self._revisions[-1]:
             self._revisions, self._first, self._last = [], [], []
         if self._revisions and revision == self._revisions[-1]:
             self._last[-1] = moment

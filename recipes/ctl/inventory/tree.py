@@ -130,7 +130,8 @@ async def _read(client: Client, below: bytes, place: bytes, limit: int) -> Level
         )
         try:
             while (part := await stream.recv()) is not None:
-                is_inside = False  # inside a folder that is already listed
+                # This says whether the latest key is inside a folder that is already listed.
+                is_inside = False
                 for kv in part.range_response.kvs:
                     key = kv.key[len(namespace) :]
                     is_inside = key < place
@@ -155,14 +156,17 @@ def _entry(below: bytes, key: bytes) -> Entry:
 
 def _behind(entry: Entry) -> bytes:
     """Return the first key that can belong to the next entry."""
-    return entry.key[:-1] + b"0" if entry.is_folder else entry.key + b"\0"  # "0" comes after "/"
+    # "0" is the character after "/" in ASCII, so this skips all keys in a folder.
+    return entry.key[:-1] + b"0" if entry.is_folder else entry.key + b"\0"
 
 
 async def _read_counted(client: Client, below: bytes, place: bytes, limit: int) -> Level:
     """Read a level at one revision with unary requests, deriving folder sizes from the responses' counts."""
     entries: list[Entry] = []
     at_once, revision = 8, 0
-    open_at = None  # keys from the last entry on, if it is a folder whose end is not known yet
+    # If the last entry is a folder whose end is not known yet, this is the number of keys from its start to the end of
+    # the range.
+    open_at = None
     end = prefix_end(below)
     while True:
         found = await client.range(place, range_end=end, limit=at_once, keys_only=True, revision=revision)

@@ -50,7 +50,8 @@ async def trigger(client: Client, job: str, seconds: float) -> Triggered:
     if slash:
         return await _enqueue(client, task, name)
     await _check_has_worker(client, job)
-    declaration = (await read_job_state(client, job)).declaration  # a worker that has just started may not have one
+    # The declaration may be None, because a worker that has just started may not have stored it yet.
+    declaration = (await read_job_state(client, job)).declaration
     patience = declaration.late if declaration is not None and declaration.overlap == "wait" else 0
     time, is_waiting = await request_run(client, job, seconds, patience)
     if is_waiting:

@@ -46,7 +46,8 @@ async def set_status(client: Client, service: str, instance_id: str, status: Sta
             when=[ModRevision(key) == item.mod_revision], then=[Put(key, record, lease=item.lease_id)]
         )
         if asked and not await wait_for_rewrite(client, key, asked.revision, RESPONSE_SECONDS_MAX, recipe="discovery"):
-            return False  # no process is watching the record
+            # The record was not rewritten in time, so no process is watching it.
+            return False
     item = await client.get(key)
     return item is not None and Native().decode(service, instance_id, item.value).wish is wanted
 
@@ -54,7 +55,7 @@ async def set_status(client: Client, service: str, instance_id: str, status: Sta
 async def _delete_request(client: Client, service: str, instance_id: str) -> bool:
     """Delete an operator's request, and return whether there was one."""
     key = requested_status_key(service, instance_id)
-    # A role may cover only the records; the instance then deletes the key.
+    # The user's role may cover only the instance records. In that case, the instance deletes this key itself.
     existed = await if_permitted(client.get(key), None) is not None
     await if_permitted(client.delete(key), None)
     return existed

@@ -29,7 +29,8 @@ async def run_retries_now(store: QueueStore, ids: Collection[str] = ()) -> int:
         )
         began = began or page.revision
         for item in page:
-            # A newer key may be that of a job that has just run and failed again.
+            # Skip keys that were created after the scan began, because they may belong to jobs that have just run and
+            # failed again.
             if item.create_revision <= began and may_be_retry(store, item.key):
                 count += await _run_retry_now(store, id_in(item.key), store.place_hint(item.key))
         if not page.more:

@@ -42,7 +42,7 @@ class ProgramStartError(CommandError):
         self.reason = os.strerror(number).lower()
         code = EXIT_NOT_FOUND if number == errno.ENOENT else EXIT_NOT_EXECUTABLE
         hint = ""
-        # ENOENT for a file that exists is about the interpreter in its first line.
+        # If the file exists, ENOENT means that the interpreter in its first line is missing.
         lacks_interpreter = number == errno.ENOENT and os.sep in program and os.path.isfile(program)
         if number == errno.ENOEXEC or lacks_interpreter:
             hint = "; a script must start with a line such as #!/bin/sh, without BOM or CR"
@@ -76,7 +76,8 @@ class ProgramExit(NamedTuple):
     def propagate(self) -> None:
         """Propagate the program's exit status to the command. Returns only on success."""
         if self.status == -signal.SIGINT:
-            raise KeyboardInterrupt  # kvctl re-raises the signal, so that a calling script stops too
+            # kvctl then re-raises SIGINT, so that a calling script stops too.
+            raise KeyboardInterrupt
         if self.status:
             raise CommandError(self.code, None)
 
@@ -149,13 +150,15 @@ class Child:
         if cancelled is not None:
             raise cancelled
 
-    # for the supervisor
+    # The supervisor calls the methods below.
 
     def lease(self) -> tuple[float, float]:
         """Return the earliest time at which the lease may expire, and its TTL."""
         if self._held is None:
             return float("inf"), 0.0
-        now = shared_time()  # read first, so that a stall in between makes the deadline earlier
+        # Read the clock before the lease's remaining time, so that a stall in between makes the deadline earlier and
+        # not later.
+        now = shared_time()
         return now + (0.0 if self._held.lost.is_set() else self._held.session.remaining), float(self._held.session.ttl)
 
     async def wait_for_renewal(self, stopping: asyncio.Event) -> None:
@@ -191,7 +194,8 @@ class Child:
         self._cut_off = cut_off
         if self._timer is not None:
             self._timer.cancel()
-        if self._held is not None:  # a shard's claim outlives any number of programs
+        # Remove the callback, because a claim such as a shard's can outlive any number of programs.
+        if self._held is not None:
             self._held.lost.remove_callback(self._lose)
         self.started.set()
         self.gone.set()

@@ -39,7 +39,8 @@ class JobControl:
         self._loop = asyncio.get_running_loop()
         self._handled: list[int] = []
         self._terminal: int | None = None
-        self._foreground_group = 0  # the foreground group whenever kvctl's job is in the foreground
+        # This is the process group that should have the terminal whenever kvctl's job is in the foreground.
+        self._foreground_group = 0
         self._restore_handlers: Callable[[], None] | None = None
         if threading.current_thread() is not threading.main_thread():
             return
@@ -47,10 +48,12 @@ class JobControl:
         if sys.platform == "win32":
             return
         others = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGTSTP)
-        self._handled = [number for number in others if signal.getsignal(number) is not signal.SIG_IGN]  # for nohup
+        # Leave ignored signals ignored, so that `nohup` works.
+        self._handled = [number for number in others if signal.getsignal(number) is not signal.SIG_IGN]
         for number in self._handled:
             self._loop.add_signal_handler(number, self._take, number)
-        with suppress(OSError):  # no controlling terminal
+        # Opening /dev/tty fails if there is no controlling terminal.
+        with suppress(OSError):
             self._terminal = os.open("/dev/tty", os.O_RDWR)
 
     def close(self) -> None:
@@ -72,7 +75,8 @@ class JobControl:
         elif number in self._stop_signals:
             self._on_stop(number)
         else:
-            # Terminal signals go to the group. The others mean "reload" to a server, and would kill its workers.
+            # Forward terminal signals to the whole process group, and the others only to the program. To a server they
+            # mean "reload", but they would kill its workers.
             passed = self._forward(number, number in (signal.SIGQUIT, signal.SIGWINCH))
             if not passed and number in (signal.SIGHUP, signal.SIGQUIT):
                 self._on_stop(number)
@@ -91,12 +95,15 @@ class JobControl:
                 self._forward(signal.SIGCONT, True)
                 return
             if self._foreground() != self._foreground_group:
-                os.kill(0, number)  # the job is in the background; this returns after "fg"
+                # The job is in the background, so suspend all of it. This call returns after the user types "fg".
+                os.kill(0, number)
             self._loop.call_later(RETRY_SECONDS, self._forward, signal.SIGCONT, True)
         elif self._foreground() == pid and number == signal.SIGTSTP:
             self._suspend(0, number)
         else:
-            self._hand_over(pid, os.getpgrp())  # otherwise no process would receive keyboard signals
+            # Take the terminal back from the suspended program. Otherwise no running process would receive keyboard
+            # signals.
+            self._hand_over(pid, os.getpgrp())
 
     def ended(self, pid: int, status: int) -> None:
         """Reclaim the terminal, and forward a missed Ctrl-C to the rest of the job, such as a calling script."""
@@ -115,7 +122,9 @@ class JobControl:
         handler = signal.signal(number, signal.SIG_DFL)
         os.kill(target, number)
         signal.signal(number, handler)
-        if target == 0:  # otherwise the suspension report is still pending, and would look like another Ctrl-Z
+        # Return the terminal only if the program's suspension has already been reported. Otherwise that report is still
+        # pending, and would look like another Ctrl-Z.
+        if target == 0:
             self._to_foreground(self._foreground_group)
         self._forward(signal.SIGCONT, True)
 
@@ -129,7 +138,8 @@ class JobControl:
     def _foreground(self) -> int | None:
         try:
             return None if self._terminal is None else os.tcgetpgrp(self._terminal)
-        except OSError:  # hung up
+        except OSError:
+            # The terminal has hung up.
             return None
 
     def _hand_over(self, giver: int, taker: int) -> bool:
@@ -139,7 +149,8 @@ class JobControl:
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         try:
             os.tcsetpgrp(self._terminal, taker)
-        except OSError:  # the group has exited
+        except OSError:
+            # The process group that should get the terminal has exited.
             return False
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -17,12 +17,13 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     import signal
 else:
-    import _signal as signal  # signal without its enums, which take a quarter of the watchdog's startup time
+    # `_signal` is the signal module without its enums, which would take a quarter of the watchdog's startup time.
+    import _signal as signal
 
 READ_BYTES = 65536
 DESCRIPTOR_BYTES = 4
 DESCRIPTORS_MAX = 48
-# The same choice as in kvserver.system.clock, which is too slow to import here.
+# This picks the same clock as kvserver.system.clock, which is too slow to import here.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", time.CLOCK_MONOTONIC))
 PR_SET_CHILD_SUBREAPER = 36
 
@@ -62,8 +63,10 @@ class WatchdogLink:
                     (os.POSIX_SPAWN_DUP2, theirs.fileno(), 0),
                     (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
                 ],
-                setpgroup=0,  # isolate it from signals sent to kvctl's job
-                setsigmask=signal.valid_signals() - {signal.SIGCHLD},  # and from broadcast signals
+                # A separate process group protects the watchdog from signals that are sent to kvctl's job.
+                setpgroup=0,
+                # Blocking signals protects it from those that are sent to all processes.
+                setsigmask=signal.valid_signals() - {signal.SIGCHLD},
             )
         except OSError:
             self._socket.close()
@@ -99,7 +102,8 @@ class WatchdogLink:
             try:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
-            except (ProcessLookupError, ChildProcessError):  # auto-reaped: kvctl inherited an ignored SIGCHLD
+            except (ProcessLookupError, ChildProcessError):
+                # If kvctl inherited an ignored SIGCHLD, the kernel has already reaped the watchdog.
                 return
 
     def close(self) -> None:
@@ -167,7 +171,9 @@ def _adopt_orphans() -> None:
     if sys.platform == "linux":
         try:
             import ctypes
-        except ImportError:  # Python built without ctypes: process groups are still terminated
+        except ImportError:
+            # This Python was built without ctypes. Orphans cannot be adopted then, but process groups are still
+            # terminated.
             return
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
@@ -211,7 +217,8 @@ class ProcessTree:
         Raises:
             OSError: The program cannot be started.
         """
-        os.putenv("PATH", environ.get(b"PATH", os.defpath))  # posix_spawnp searches this process's PATH
+        # Set this process's own PATH, because posix_spawnp searches it and not the one in `environ`.
+        os.putenv("PATH", environ.get(b"PATH", os.defpath))
         return cls(
             os.posix_spawnp(
                 arguments[0],
@@ -241,7 +248,8 @@ class ProcessTree:
 
     def kill(self) -> None:
         """Kill all processes."""
-        self._send_all(signal.SIGSTOP)  # freeze them first, so that their children are not reparented
+        # Stop the processes first, so that none exits and has its children reparented while the tree is searched.
+        self._send_all(signal.SIGSTOP)
         self._find_groups()
         self._send_all(signal.SIGKILL)
 
@@ -267,7 +275,8 @@ class ProcessTree:
         while more := {pid for pid, (parent, group) in table.items() if parent in found or group in self._groups}:
             found |= more
             groups = {table.pop(pid)[1] for pid in more}
-            self._groups |= {group for group in groups if group > 1 and group not in table}  # skip unrelated groups
+            # Skip a group whose leader is an unrelated process.
+            self._groups |= {group for group in groups if group > 1 and group not in table}
 
 
 def _send(target: int, number: int) -> bool:
@@ -288,7 +297,8 @@ def _process_table() -> dict[int, tuple[int, int]]:
         try:
             with open(f"/proc/{name}/stat", "rb", buffering=0) as file:
                 fields = file.read(512).rpartition(b")")[2].split(maxsplit=3)
-        except OSError:  # it has exited, or is hidden from this user
+        except OSError:
+            # The process has exited, or is hidden from this user.
             continue
         if fields:
             table[int(name)] = int(fields[1]), int(fields[2])

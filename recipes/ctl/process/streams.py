@@ -68,11 +68,13 @@ class OutputRelay:
                 if stream is not None:
                     write_unbuffered(stream, data)
                 self._writing.discard(source)
-        except OSError:  # the reader is gone; the program will see a broken pipe
+        except OSError:
+            # The reader of the output is gone. Closing `source` below makes the program see a broken pipe.
             self._writing.discard(source)
         finally:
             os.close(source)
-            with suppress(RuntimeError):  # the loop is closed, so there is no waiter
+            # If the loop is closed, nothing is waiting for the result.
+            with suppress(RuntimeError):
                 done.get_loop().call_soon_threadsafe(done.set_result, None)
 
     async def drained(self) -> None:

@@ -175,7 +175,8 @@ class ProgramSupervisor:
             await child.close()
             raise
         if not child.pid:
-            await child.wait()  # raises the start error
+            # The program did not start, and `wait` raises the reason.
+            await child.wait()
         return child
 
     async def unless_stopped(self, step: Awaitable[T]) -> T:
@@ -214,7 +215,7 @@ class ProgramSupervisor:
         stdout = output.output_to(None if quiet else invocation.stdout, opened)
         return stdin, stdout, stdout if quiet else output.output_to(invocation.stderr, opened)
 
-    # signals
+    # The methods below handle signals.
 
     def _programs(self) -> list[Child]:
         return [child for child in self._children.values() if not child.quiet]
@@ -229,18 +230,20 @@ class ProgramSupervisor:
         if number == self._program_signal or (number == SIGQUIT and self._program_signal):
             number = signal.SIGTERM
         for child in self._programs():
-            if number == signal.SIGINT:  # no SIGKILL follows: many programs do not exit on Ctrl-C
+            # Only forward Ctrl-C, without a SIGKILL later, because many programs keep running after it.
+            if number == signal.SIGINT:
                 child.stopped = True
                 child.send_signal(number, to_group=True)
                 continue
-            if number == SIGQUIT:  # the container image's stop signal, which its programs expect
+            # SIGQUIT is the stop signal of some container images, so stop the program with the signal that it expects.
+            if number == SIGQUIT:
                 child.stop_signal = SIGQUIT
             if not self._drains or self.stopping.is_set():
                 child.stop()
         self.stop_signal = number
         self.stopping.set()
 
-    # the watchdog
+    # The methods below communicate with the watchdog.
 
     def _send(self, order: Message, descriptors: tuple[int, ...] = ()) -> None:
         if self._link is None:

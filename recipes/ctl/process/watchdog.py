@@ -91,7 +91,8 @@ class SupervisedProcess:
         doubt_at = self.deadline - self._ttl * TERM_SHARE
         self.expired |= now >= doubt_at and self.is_running
         term_at = min(self._stop_at, doubt_at)
-        if now >= term_at and self._terminated_at == NEVER:  # only once: many programs abort on a second TERM
+        # Send the stop signal only once, because many programs abort their shutdown on a second SIGTERM.
+        if now >= term_at and self._terminated_at == NEVER:
             self._terminated_at = now
             self.cut_off = not self.is_running
             self.tree.terminate(self.stop_signal)

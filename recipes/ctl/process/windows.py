@@ -58,7 +58,8 @@ class WatchdogLink:
 
     def __init__(self) -> None:
         self._received = bytearray()
-        python = windows.real_python()  # not a launcher: handles are duplicated into this exact process
+        # Start the real interpreter and not a launcher, because handles are duplicated into this exact process.
+        python = windows.real_python()
         self._process = subprocess.Popen(
             [python, "-S", "-c", _BOOTSTRAP, *sys.path], bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )
@@ -143,7 +144,8 @@ class SupervisorLink:
             _input.put(b"")
 
     def _write(self) -> None:
-        with suppress(OSError):  # kvctl has exited; the reader thread reports that
+        # The write fails if kvctl has exited. The reader thread reports that.
+        with suppress(OSError):
             while True:
                 os.write(1, self._unsent.get())
 
@@ -191,7 +193,8 @@ class ProcessTree:
                 line, env=variables, stdin=stdin, stdout=stdout, stderr=stderr, creationflags=CREATE_SUSPENDED
             )
             undo.callback(process.kill)
-            job.add(process.pid)  # before it can have children
+            # Add the process to the job object while it is suspended, before it can start any children.
+            job.add(process.pid)
             windows.set_suspended(process.pid, False)
             undo.pop_all()
         threading.Thread(target=_await_end, args=(process,), daemon=True).start()
@@ -223,6 +226,7 @@ class ProcessTree:
 
 def _command_line(words: list[str], path: str | None) -> str:
     """Return the Windows command line. The program is resolved as in a shell, so ``npm`` finds ``npm.cmd``."""
-    if words[:-1] == _SHELL:  # cmd.exe does not support escaped quotes
+    # Quote a shell command by hand, because cmd.exe does not support escaped quotes.
+    if words[:-1] == _SHELL:
         return f'{subprocess.list2cmdline(_SHELL)} "{words[-1]}"'
     return subprocess.list2cmdline([shutil.which(words[0], path=path) or words[0], *words[1:]])

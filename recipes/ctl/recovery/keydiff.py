@@ -43,7 +43,8 @@ def _changed_lines(old: list[bytes], new: list[bytes]) -> Iterator[str]:
         if kind != "equal":
             gone, come = old[start:end], new[new_start:new_end]
             same = sum(takewhile(bool, map(eq, gone[0], come[0]))) if len(gone) == len(come) == 1 else 0
-            skipped = max(0, same - SHOWN_BYTES // 2)  # keep the first difference in a long line visible
+            # Skip the common start of a long line, so that the first difference is visible.
+            skipped = max(0, same - SHOWN_BYTES // 2)
             yield from (f"    - {_excerpt(line, skipped)}" for line in gone)
             yield from (f"    + {_excerpt(line, skipped)}" for line in come)
 

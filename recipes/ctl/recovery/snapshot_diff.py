@@ -49,5 +49,6 @@ def run(invocation: Invocation) -> None:
 async def _read_cluster(prefix: bytes, mask: SecretMask, client: Client) -> tuple[dict[bytes, KeyValue], int]:
     items, revision = await list_range(client.rpc, *resolve(b"", prefix, prefix=True))
     mask.learn(items.values())
-    await mask.read(client, [prefix])  # the prefix may be inside a tree of keys
+    # The prefix may be inside a configuration that is stored as a tree of keys, so look for a schema above it too.
+    await mask.read(client, [prefix])
     return items, revision

@@ -59,7 +59,9 @@ def run(invocation: Invocation) -> None:
         return
     if invocation.printer().name != "simple":
         raise invocation.printer().unsupported()
-    if credentials := credentials_of(invocation):  # prompt once for the connections before and after confirmation
+    # Store the credentials in the flags, so that the connections before and after the confirmation share one password
+    # prompt.
+    if credentials := credentials_of(invocation):
         flags.set("user", credentials.user)
         flags.set("password", credentials.password)
     offer = _from_file(invocation) if flags.text("from") else connected(invocation, partial(_from_history, invocation))
@@ -102,7 +104,7 @@ def _connection_flags(invocation: Invocation) -> list[str]:
     return [f"--{name}={value}" for name, value in values.items() if name in flags.given]
 
 
-# restore sources
+# The functions below find the versions to restore.
 
 
 async def _from_history(invocation: Invocation, client: Client) -> UndoProposal:
@@ -178,14 +180,16 @@ async def _from_loss(invocation: Invocation, client: Client, newest: int) -> Und
     else:
         async with aclosing(_losses(invocation, client, newest, overwrites=flags.on("last-change"))) as losses:
             loss = await anext(losses, None)
-        if loss is not None and not flags.on("last-change"):  # the search omits keys that the same txn overwrote
+        # Read that revision again, because the search omits the keys that the same txn overwrote.
+        if loss is not None and not flags.on("last-change"):
             (loss,) = await read_losses(client, invocation.args[0], loss.revision, loss.revision)
     if loss is None:
         where = f"revision {revision}" if revision else "the history, excluding routine changes,"
         what = "deletion or overwrite" if revision or flags.on("last-change") else "deletion"
         raise LookupError(f"{where} has no {what} of keys with the prefix {invocation.words[0]!r}: see --list")
     plan = await plan_for_loss(client, loss, overwrite=flags.on("overwrite"))
-    times = {} if flags.on("yes") else await times_of(client, [loss.revision])  # only needed for the prompt
+    # The time is needed only for the confirmation prompt.
+    times = {} if flags.on("yes") else await times_of(client, [loss.revision])
     origin = f"As before revision {loss.revision}" + (f" ({_when(times[loss.revision])})" if times else "")
     mask = SecretMask()
     await mask.read(client, _previewed_keys(invocation, plan), [loss.revision - 1])
@@ -242,7 +246,7 @@ def _when(bracket: Bracket | None) -> str | None:
     return local(later) if abs(later - earlier) <= EXACT_SECONDS else f"{local(earlier)} to {local(later)}"
 
 
-# preview, confirmation and restore
+# The functions below show the preview, ask for confirmation and restore the keys.
 
 
 def _print(invocation: Invocation, offer: UndoProposal) -> None:

@@ -136,9 +136,8 @@ class CrontabRunner:
         self._entries = wanted
         for name, entry in wanted.items():
             if name not in self._crons:
-                with warnings.catch_warnings(
-                    action="ignore", category=UserWarning
-                ):  # already reported as a crontab note
+                # Suppress warnings about the schedule, which were already reported when the crontab was read.
+                with warnings.catch_warnings(action="ignore", category=UserWarning):
                     self._crons[name] = ProgramCron(
                         client, name, entry.schedule, zone=entry.zone, late=self._late, retry=self._retry, ttl=self._ttl
                     )
@@ -146,7 +145,8 @@ class CrontabRunner:
 
     async def _keep(self, cron: ProgramCron, first: CrontabEntry, programs: ProgramSupervisor) -> None:
         async def one_run(held: HeldRun) -> None:
-            entry = self._entries.get(cron.name, first)  # a reload may have changed the command
+            # Look the entry up again, because a reload may have changed its command.
+            entry = self._entries.get(cron.name, first)
             began = cron.time_text()
             self._say(f"{held!r} begins")
             try:
@@ -174,7 +174,8 @@ class CrontabRunner:
     async def _follow(self, child: Child, held: HeldRun, began: str) -> None:
         """Wait for a program to exit and report the result, even if cancelled."""
         try:
-            with suppress(TimeoutError):  # it is stopped below, and reported as interrupted
+            # After a timeout, the program is stopped below and reported as interrupted.
+            with suppress(TimeoutError):
                 await asyncio.wait_for(child.gone.wait(), self._timeout)
         finally:
             await child.close()

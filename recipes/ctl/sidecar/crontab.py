@@ -93,7 +93,9 @@ class Crontab:
     def _read(self, line: str) -> None:
         if "\0" in line:
             raise ValueError("unexpected NUL byte: save the file as plain text")
-        if not line or line.startswith("#"):  # the next job must not inherit a commented-out job's name
+        # Each blank line or comment resets the name, so that the next job does not inherit the name of a commented-out
+        # job.
+        if not line or line.startswith("#"):
             self._name = named[1] if (named := _NAME.fullmatch(line)) else ""
             if _MEANT_AS_NAME.match(line):
                 self._name_line = self._number
@@ -148,7 +150,8 @@ class Crontab:
             self._note(f"{first!r} is run as a program: if it is a user, remove it; otherwise check PATH")
 
     def _is_command(self, word: str) -> bool:
-        if sys.platform == "win32":  # cmd.exe has other builtins
+        # Accept any word on Windows, because `_SHELL_WORD` does not know the built-in commands of cmd.exe.
+        if sys.platform == "win32":
             return True
         return bool(_SHELL_WORD.match(word) or shutil.which(word, path=self._variables.get("PATH")))
 
@@ -196,4 +199,5 @@ def _default_name(schedule: str | int, text: str) -> str:
     words = text.split()
     program = re.sub(r"[^A-Za-z0-9_.-]", "", re.split(r"[%;|&<>]", words[0])[0].rpartition("/")[2]).strip(".-")
     digest = hashlib.sha256(" ".join([str(schedule), *words]).encode()).hexdigest()
-    return f"{program if program and '=' not in words[0] else 'job'}-{digest[:8]}"  # a variable may hold a secret
+    # If the command starts with a variable assignment, leave that out of the name, because it may contain a secret.
+    return f"{program if program and '=' not in words[0] else 'job'}-{digest[:8]}"

@@ -58,7 +58,9 @@ class ProgramOnce:
                     ended = await programs.run(program, held=once.held, kill_after=kill_after)
                 except ProgramStartError as error:
                     failure = error
-                    raise NotBegunError from error  # so that a typo does not require --retry
+                    # Record the operation as not begun, so that fixing a typo in the program's name does not require
+                    # --retry.
+                    raise NotBegunError from error
                 if ended.status or ended.lost or ended.stopped or ended.cut_off:
                     raise NotDoneError(ended)
                 return
@@ -66,7 +68,8 @@ class ProgramOnce:
 
     async def _end_waiting(self, programs: ProgramSupervisor) -> None:
         await programs.stopping.wait()
-        if self._has_begun:  # the signal goes to the program, whose exit must still be recorded
+        # Once the program has started, it gets the signal. Keep waiting, because its exit must still be recorded.
+        if self._has_begun:
             await asyncio.Event().wait()
         raise StoppedBySignalError(programs.stop_signal)
 
@@ -87,7 +90,8 @@ def run(invocation: Invocation) -> None:
         try:
             return await ProgramOnce(once).run(programs, program, kill_after)
         except AcquireUnavailableError:
-            raise  # an outage, which is reported as such
+            # This is an outage and not a busy lock, so keep the next clause from catching it.
+            raise
         except AcquireTimeoutError as error:
             raise CommandError(EXIT_NOT_FREE, str(error)) from None
         except UnfinishedError:

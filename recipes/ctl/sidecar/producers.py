@@ -44,7 +44,8 @@ def publish(invocation: Invocation) -> None:
     async def send(client: Client) -> int:
         most = whole_number("--keep-messages", flags.number("keep-messages"), least=0)
         if "keep-messages" not in flags.given:
-            most = MESSAGES_KEPT  # the default declares nothing
+            # Passing the library's default declares no limit, so the topic's recorded limits stay in effect.
+            most = MESSAGES_KEPT
         size = whole_number("--keep-bytes", flags.number("keep-bytes"), least=0)
         topic = Topic(client, name, keep_messages=most or None, keep_bytes=size or None, keep_seconds=keep or None)
         key = flags.text("ordering-key") or None
@@ -71,7 +72,8 @@ def _name_and_value(invocation: Invocation) -> tuple[str, bytes]:
         value = invocation.args[1]
     elif len(invocation.words) != 1:
         raise bad_args(f"expected a name and one value: {invocation.command.use_line}")
-    elif not (value := invocation.stdin.read(MESSAGE_BYTES_MAX + 1)):  # the upstream command may have failed
+    elif not (value := invocation.stdin.read(MESSAGE_BYTES_MAX + 1)):
+        # Reject empty input, because it usually means that the previous command in the pipeline has failed.
         raise bad_args("standard input is empty; to send an empty value, pass '' as an argument")
     if len(value) > MESSAGE_BYTES_MAX:
         raise bad_args(f"the value exceeds {MESSAGE_BYTES_MAX} bytes; store it elsewhere and send a reference")

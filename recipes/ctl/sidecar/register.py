@@ -55,7 +55,8 @@ def run(invocation: Invocation) -> None:
             child = await programs.start(words, environ=environ, kill_after=kill_after)
             ready = partial(notify, invocation.environ, "ready")
             await first_of(registrar.run(ready), child.gone.wait(), programs.stopping.wait())
-            if programs.stop_signal != signal.SIGINT:  # the program has already received SIGINT
+            # After Ctrl-C there is no drain, because the program has already received SIGINT.
+            if programs.stop_signal != signal.SIGINT:
                 if not child.gone.is_set():
                     await first_of(child.gone.wait(), registrar.drain(drain))
                 child.stop()
@@ -101,7 +102,8 @@ class _Registrar:
         self._client = client
         self._port = None if address else environ["PORT"]
         self._probe_at = partial(_probe, invocation, programs, environ=environ)
-        self._registration = self._registration_at(address or f"{LOOPBACK}:{self._port}")  # validates the flags now
+        # Create the registration now, so that invalid flags fail before the program starts.
+        self._registration = self._registration_at(address or f"{LOOPBACK}:{self._port}")
 
     def _registration_at(self, address: str) -> Registration:
         self._probe = self._probe_at(address)
@@ -132,12 +134,14 @@ class _Registrar:
             host = await next_host(self._client, host)
             address = join_host_port(host, port)
             self._probe = self._probe_at(address)
-            with suppress(TimeoutError):  # An unhealthy instance gets the update when its check passes.
+            # An unhealthy instance is not registered, so the update may time out. It is applied when the check passes.
+            with suppress(TimeoutError):
                 await self._registration.update(address=address, timeout=ADDRESS_POLL_SECONDS)
 
     async def drain(self, seconds: float) -> None:
         """Mark the instance as draining, and wait for callers to notice."""
-        # Callers can see the record before the response to its put has arrived.
+        # Drain even if the first put has not been confirmed, because callers can see the record before its response
+        # arrives.
         if self._registration.registrations > 0 or self._registration.session is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):

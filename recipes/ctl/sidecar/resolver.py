@@ -76,12 +76,14 @@ class HostResolver:
         logged = ""
         while True:
             known = self.addresses(host)
-            found = known  # a failed lookup keeps them
+            # If the lookup fails, the known addresses are kept.
+            found = known
             try:
                 async with self._slots:
                     found = await _look_up(host)
                 logged = ""
-            except (OSError, ValueError) as error:  # ValueError: not a valid name
+            except (OSError, ValueError) as error:
+                # A ValueError means that the host name is invalid.
                 if isinstance(error, socket.gaierror) and error.errno in _NO_ADDRESS:
                     found = []
                 outcome = "keeping its last known addresses" if found else "skipping it"
@@ -97,5 +99,6 @@ class HostResolver:
 
 
 async def _look_up(host: str) -> list[IpAddress]:
-    found = {ip_address(address.partition("%")[0]) for address in await resolve(host)}  # without IPv6 zones
+    # Remove the zone of an IPv6 address, such as "%eth0".
+    found = {ip_address(address.partition("%")[0]) for address in await resolve(host)}
     return sorted(found, key=lambda address: (address.version, address.packed))

@@ -43,7 +43,9 @@ async def changed_fields(store: CommandStore, old: ConfigVersion | None, documen
         after = _as_read(store, store.show(ConfigVersion(0, Action.PUBLISH, document)))
         return describe_changes({}, after, schema, inherited) or ["created an empty document"]
     try:
-        _as_read(store, old.document)  # its rendering would be a notice, which is valid YAML
+        # Parse the raw document first, so that an invalid one raises. `show` would replace it with a notice, which is
+        # valid YAML.
+        _as_read(store, old.document)
         before = _as_read(store, store.show(old))
     except ConfigInvalidError:
         return [f"replaced version {old.version}, which cannot be parsed"]

@@ -41,7 +41,8 @@ async def make_plan(service: BaseService[Any], target: str, old_name: str) -> Pl
     deployed = await _read_renamed(plan, client, old_name) if old_name else {}
     with plan.checking("the deployed handlers"):
         deployed = {**deployed, **await read_deployed(plan, client, service.name)}
-        if not deployed and runtime.first_name != service.name:  # this is the deploy that renames the service
+        # If nothing is deployed under the new name, this deploy renames the service, so compare with the old name.
+        if not deployed and runtime.first_name != service.name:
             deployed = await if_permitted(read_deployed(plan, client, runtime.first_name), {})
         compare_handlers(plan, runtime.declarations, deployed)
     with plan.checking("the service's permissions"):

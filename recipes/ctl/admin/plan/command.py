@@ -31,7 +31,7 @@ def run(invocation: Invocation) -> None:
     printer = invocation.printer()
     if printer.name not in ("simple", "json"):
         raise printer.unsupported()
-    # What the application prints must not end up in the JSON.
+    # Send anything that the application prints to stderr, so that it does not end up in the JSON output.
     with redirect_stdout(sys.stderr), ExitStack() as inspection:
         service = _load(invocation, target, inspection)
         plan = _read_plan(invocation, service, target)
@@ -60,7 +60,8 @@ def _load(invocation: Invocation, target: str, inspection: ExitStack) -> BaseSer
         raise bad_args("plan takes a module and the Service in it: kvctl plan shop.orders:svc")
     try:
         service = inspection.enter_context(inspected_service(invocation, module, name))
-    except SystemExit as error:  # Its code must not pass for the result of a plan.
+    except SystemExit as error:
+        # Do not exit with the module's exit code, which could be mistaken for the result of a plan.
         raise bad_args(f"importing {module} raised {error!r}; name a module that only declares the service") from None
     try:
         for declaration in service._runtime.declarations:

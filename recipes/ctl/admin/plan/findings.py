@@ -93,7 +93,8 @@ class Plan:
                 yield
         except RecipeError as error:
             self.skip(subject, str(error))
-        except Exception as error:  # A model's hooks can raise anything, and their messages may quote a secret.
+        except Exception as error:
+            # A model's validators can raise anything. Show only the type, because the message may quote a secret.
             self.skip(subject, f"the check failed with {type(error).__name__}")
 
 

@@ -61,7 +61,7 @@ async def read_deployed(plan: Plan, client: Client, service: str) -> Deployed:
         workers = await client.range(processes_prefix(service, digest_in(item.key)), prefix=True, count_only=True)
         if workers.count:
             in_use.append(item)
-    # The pools of one release have a list each, with the same declarations.
+    # Compare the declarations instead of counting the lists, because each pool of one release stores its own list.
     if not in_use and len({_declared_in(item) for item in lists}) > 1:
         plan.skip(_PREVIOUS, "no worker is running, so the plan assumes that the newest release was not rolled back")
     deployed: dict[HandlerId, list[Described]] = {}
@@ -94,7 +94,8 @@ def compare_handlers(plan: Plan, declarations: Iterable[Declaration], deployed: 
     declared = {HandlerId.of(handler): handler for handler in (one.describe() for one in declarations)}
     removed = sorted(deployed.keys() - declared.keys())
     if all(one.kind == "broadcast" for one in declared):
-        # A release without workers never replaces the last list, so the removals may be long past.
+        # A release without workers stores no list of handlers, so these handlers may have been removed several releases
+        # ago.
         if removed:
             plan.skip(
                 _PREVIOUS, f"this release needs no worker, but the last workers ran {', '.join(map(str, removed))}"
@@ -133,7 +134,7 @@ def _compare_parameters(plan: Plan, subject: str, task: Described, before: Seque
     """Note a change that breaks the previous release's calls, even if none is queued now."""
     parameters: Mapping[str, bool] = task["parameters"]
     changed: set[str] = set()
-    # Older records have no parameters.
+    # Skip older records, which have no "parameters" field.
     for old in (one["parameters"] for one in before if "parameters" in one):
         changed.update(name for name, is_required in parameters.items() if is_required and not old.get(name))
         if KWARGS not in parameters:

@@ -60,7 +60,8 @@ class IgnoredFields:
             return parser.parse(variant) if self._parser_for(variant) is parser else None
 
         original = parse(payload)
-        if parse(payload) != original:  # for example because of a default_factory
+        # The comparison below cannot work if parsing is not deterministic, for example because of a default_factory.
+        if parse(payload) != original:
             self.is_complete = False
             return
         for path, variants in _fields(payload):
@@ -70,7 +71,8 @@ class IgnoredFields:
                 self.is_complete = False
                 return
             self._tried.add((parser, path))
-            with suppress(Exception):  # A model that rejects another value reads the field.
+            # If the model rejects a changed value, it evidently reads the field, so the field is not ignored.
+            with suppress(Exception):
                 if all(parse(variant) == original for variant in variants):
                     self._ignored.add(path)
 

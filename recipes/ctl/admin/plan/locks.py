@@ -26,7 +26,8 @@ async def check_locks(plan: Plan, client: Client, uses: Iterable[RecipeUse]) -> 
             continue
         with plan.checking(subject):
             held = await _held_limits(client, lock.name)
-            # Several templates may match one name.
+            # Several declared templates may match one lock's name, so a limit conflicts only if none of them declares
+            # it.
             others = {
                 limit
                 for name, limit in held

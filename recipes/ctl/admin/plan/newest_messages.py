@@ -35,7 +35,8 @@ async def check_newest(
     subject = str(HandlerId.of(described))
     before = [one.get("models") for one in deployed.get(HandlerId.of(described), ())]
     may_be_changed = described.get("models") not in before
-    # Older records name no model. Only workers record their broadcasts, so an unlisted one may not be new.
+    # Decide whether the deployed model is known. Older records name no model. A broadcast subscription is recorded only
+    # by workers, so one without a record is not necessarily new.
     is_comparable = bool(deployed) and None not in before if isinstance(subscription, Subscription) else any(before)
     is_changed = is_comparable and may_be_changed
 

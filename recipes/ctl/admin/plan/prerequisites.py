@@ -45,7 +45,8 @@ async def check_config(plan: Plan, client: Client, config: HotConfig[Any]) -> Se
         elif refusal.version:
             cause = f"version {refusal.version} is invalid"
             remedy = "Make the model accept it, or pipe a document that suits both releases into:"
-            flags.append("--unchecked")  # The stored schema is the old model's, which does not know new fields.
+            # Skip validation, because the stored schema belongs to the old model and does not know the new fields.
+            flags.append("--unchecked")
         else:
             kind = "config_missing"
             cause = "no document is stored"
@@ -84,12 +85,14 @@ async def check_permissions(
     remedy = "Run this as root:" if len(roles) == 1 else "Run this as root, with a role of the user in place of ROLE:"
     command = kvctl_command("role grant-service", role, target, namespace="")
     if all(grant.permission.key.endswith(HISTORY.encode()) for grant in missing):
-        # Older roles lack only this grant, and their services work, so it must not stop a deploy.
+        # An older role may lack only the grant for the settings' history. Its service still works, so this must not
+        # stop a deploy.
         reason = "this user may not read it, so a process that rejects the settings may miss the last good version"
         plan.skip("the history of the settings", f"{reason}. {remedy} {command}")
         return
     if not client._core.config.user and not _has_role_of_service(user, granted, names, uses, client.namespace):
-        # A pipeline may need a certificate of its own just to connect, and says nothing about the service's role.
+        # This may be a deployment pipeline that has its own certificate just to connect. Its permissions say nothing
+        # about the service's role.
         reason = f"user {user.name!r} has no role of this service; run the plan as the service's user, or grant one"
         plan.skip("the service's permissions", f"{reason}. {remedy} {command}")
         return
@@ -109,8 +112,8 @@ def _has_role_of_service(
     held = _as_messages(granted)
     if not any(_covers(held, permission) for permission in reporting):
         return False
-    # So may a pipeline that drains instances, through the recipe `service` or a wider prefix. It takes the service's
-    # name, or one of the other grants that `grant-service` makes, to tell the two apart.
+    # A pipeline that drains instances may write them too, through the `service` recipe or a wider prefix. So also
+    # require that the user or a role is named after the service, or has another grant that `grant-service` makes.
     managing = writes_for(RecipeUse("service", name) for name in names)
     distinctive = (reporting | writes_for(uses)) - managing
     return not distinctive.isdisjoint(granted) or not {user.name, *user.roles}.isdisjoint(names)

@@ -44,14 +44,16 @@ class Sample:
             reads = [Get(key) for key in keys[start : start + READ_ITEMS]]
             found = await client.txn(then=reads)
             items = [item for index in range(len(reads)) for item in found.range(index)]
-            await asyncio.to_thread(self._check, items, validate)  # The application's validators may block.
+            # Validate on a thread, because the application's validators may block.
+            await asyncio.to_thread(self._check, items, validate)
 
     def _check(self, items: list[KeyValue], validate: Callable[[KeyValue], object]) -> None:
         for item in items:
             self.checked += 1
             try:
                 validate(item)
-            except Exception as error:  # Whatever a validator raises fails the worker's attempt too.
+            except Exception as error:
+                # Count any exception as invalid, because it would fail the worker's attempt too.
                 self.invalid += 1
                 self.lacks_kind |= isinstance(error, MissingKindError)
                 text = str(error) if isinstance(error, InvalidPayloadError) else repr(error)

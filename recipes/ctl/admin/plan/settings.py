@@ -51,7 +51,9 @@ class SettingsCheck:
                 self._models[key] = await read_models(self._client, key, self._names)
         with plan.looking_for_warnings("the settings of the previous release"):
             is_running = await self._is_running()
-            if is_running:  # Then a model without a running process is not the deployed one.
+            # While the service is running, ignore the models of stopped processes, because they are not the deployed
+            # ones.
+            if is_running:
                 self._models = {key: one._replace(stopped=()) for key, one in self._models.items()}
             await self._check_keys()
             await self._check_fields(versions)
@@ -62,12 +64,13 @@ class SettingsCheck:
         return any([await if_permitted(read_workers(self._client, name), []) for name in self._names])
 
     async def _check_keys(self) -> None:
-        # If every configuration already runs with its keys, another key may belong to a module that was not imported.
+        # Warn about an undeclared key only if some configuration has changed its keys. Otherwise that key may belong to
+        # a module that the plan did not import.
         has_other_keys = not all(map(self._runs_with_same_keys, self._configs))
         declared_keys = {key for key, _ in self._declared}
         uncertain = []
         for key, models in self._models.items():
-            # Without a schema, the layout is unknown, so only a change of the key shows.
+            # Without a stored schema, the old layout is unknown, so only a change of the key can be detected.
             if key in declared_keys and not all(models.deployed):
                 continue
             for layout in sorted({layout_in(schema) for schema in models.deployed or models.stopped}):

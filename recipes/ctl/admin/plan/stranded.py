@@ -46,7 +46,8 @@ async def check_stranded(
     others = [one for one in workers or () if one.service not in names]
     moved = {HandlerId(one.kind, one.name, one.group or "") for worker in others for one in worker.handlers}
     for handler in sorted(undeclared - moved):
-        # The consumers of a deployed handler end with the deploy. Any others belong to another program, and stay.
+        # `is_deployed` says whether the current consumers will stop with the deploy. The consumers of a handler that is
+        # not deployed belong to another program, and keep running.
         with plan.checking(f"the work that waits for {handler}"):
             if handler.kind == "task":
                 await _check_task(
@@ -81,7 +82,8 @@ async def _check_task(plan: Plan, client: Client, task: HandlerId, *, is_deploye
     left = await read_leftovers(client, task.name)
     if not is_deployed and not left.is_stranded:
         return
-    jobs = left.jobs + left.running  # The deploy may interrupt a running job.
+    # Count the running jobs too, because the deploy may interrupt them.
+    jobs = left.jobs + left.running
     if left.has_consumer and not sees_others and (jobs or left.schedules):
         plan.skip(str(task), "it has a consumer, and this user may not read whether another service declares it")
         if not is_deployed:
@@ -119,6 +121,7 @@ async def _check_group(plan: Plan, client: Client, group: HandlerId, *, is_deplo
             "Or delete the group once its members have stopped, before its backlog fills the topic:"
         )
         command = kvctl_command("topics delete", keys.name, flags=["--group", group.group], namespace=client.namespace)
-        # No member has ever run a group without shards, so this release takes no handler from its messages.
+        # A group without shards has never had a member, so this release removes no handler from it. A warning is
+        # enough.
         report = plan.add if layout.shards else plan.warn
         report(Finding("messages_stranded", str(group), effect, remedy, (command,), count))

@@ -49,7 +49,8 @@ async def check_worker_imports(plan: Plan, service: BaseService[Any], planned_mo
     name = next((key for key, value in site.namespace.items() if value is service), None)
     try:
         imported = None if name is None else await asyncio.to_thread(_ask_new_process, f"{module}:{name}")
-    except OSError as error:  # A container may have no writable directory.
+    except OSError as error:
+        # The check needs a temporary directory, and a container may have no writable one.
         plan.skip(_SUBJECT, f"a second process could not list them: {error}")
         return
     if imported is None:
@@ -60,7 +61,9 @@ async def check_worker_imports(plan: Plan, service: BaseService[Any], planned_mo
     for handler in (one for one in doubtful if _identity(one) not in imported):
         handler_id = HandlerId.of(handler.describe())
         source = handler.site.imported_module or planned_module
-        if handler_id in deployed and handler_id not in included:  # The workers may have a main module of their own.
+        # The deployed workers run this handler although `include` does not reach it, so they may have a main module of
+        # their own.
+        if handler_id in deployed and handler_id not in included:
             unknown.append(source)
             continue
         effect = f"it is declared in {source}, which a worker that imports {module} does not load"
@@ -79,13 +82,14 @@ def _identity(handler: Declaration) -> str:
 def _ask_new_process(target: str) -> list[str] | None:
     """Return the identities of a worker's handlers, or None if its import fails."""
     with TemporaryDirectory() as directory:
-        result = Path(directory, "handlers.json")  # The application may print, so the output cannot carry the result.
+        # Pass the result in a file, because the application may print to standard output.
+        result = Path(directory, "handlers.json")
         try:
             subprocess.run(
                 [sys.executable, "-m", __name__, target, result],
                 env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path))},
                 stdin=subprocess.DEVNULL,
-                # With pipes, this would also wait for the processes that the import starts.
+                # Discard the output. With pipes, `run` would also wait for any processes that the import starts.
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 timeout=IMPORT_SECONDS_MAX,
@@ -102,7 +106,8 @@ def _list_handlers(target: str, result: str) -> None:
     with inspecting(None):
         declarations = load_service(module, name)._runtime.declarations
         Path(result).write_text(json.dumps([_identity(one) for one in with_siblings(declarations)]))
-        os._exit(0)  # The application's threads and exit handlers must not delay the plan.
+        # Exit immediately, so that the application's threads and exit handlers do not delay the plan.
+        os._exit(0)
 
 
 if __name__ == "__main__":

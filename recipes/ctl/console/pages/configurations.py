@@ -50,7 +50,7 @@ async def show(ctx: RequestContext) -> Page:
         listed = {"found": await locate(ctx.recipes, keys), "pager": pager, "is_looking": not live.tried.is_set()}
         return Page("configurations.html", "Configurations", listed, every=10.0 if live.tried.is_set() else 1.0)
     store = store_of(ctx)
-    # An entry of the history can hold two versions.
+    # The limit is doubled because one entry of the history can hold two versions.
     newer = min(ctx.query.number("newer"), 2 * HISTORY_VERSIONS)
     current, history, staged, refusals = await asyncio.gather(
         store.current(), _history(store, newer + VERSIONS), store.staged(), store.refusals()

@@ -25,7 +25,8 @@ def read_flags(view: MergedView) -> dict[str, Flag]:
         for path, stored in _matches(plain, pattern, ()):
             fields = shared_default(schema, plain, path) or {} if stored is None else stored
             if _is_flag(schema, path) and isinstance(fields, dict):
-                with suppress(ValueError):  # the page shows the rejection of an invalid flag
+                # Skip an invalid flag. The page already shows that it was rejected.
+                with suppress(ValueError):
                     flags[".".join(path)] = flag_from_fields(fields)
     return flags
 

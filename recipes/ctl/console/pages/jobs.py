@@ -67,7 +67,8 @@ async def _show_jobs(ctx: RequestContext, queue: str) -> Page:
     state = ctx.query.text("state")
     after = ctx.query.text("after")
     page = await read_page(QueueStore(ctx.recipes, queue), state=state, after=after, limit=ROWS_MAX)
-    if after and not page.jobs:  # the page has become empty
+    # If this page has become empty, show the first page instead.
+    if after and not page.jobs:
         after = ""
         page = await read_page(QueueStore(ctx.recipes, queue), state=state, limit=ROWS_MAX)
     stats = await read_stats(QueueStore(ctx.recipes, queue))
@@ -86,7 +87,8 @@ async def _show_jobs(ctx: RequestContext, queue: str) -> Page:
 
 async def _show_job(ctx: RequestContext, queue: str, job_id: str) -> Page:
     job = await read_job(ctx.recipes, queue, job_id)
-    if job is None and job_id.strip() not in ("", job_id):  # pasted with spaces, which an id may also have
+    # The id may have been pasted with spaces around it. Strip them only now, because an id may contain such spaces.
+    if job is None and job_id.strip() not in ("", job_id):
         return await _show_job(ctx, queue, job_id.strip())
     details = {
         "queue": queue,
@@ -107,7 +109,7 @@ async def change(ctx: RequestContext) -> Page | Done:
         job = await read_job(ctx.recipes, queue, job_id)
     result = CancelResult.NOT_FOUND
     if job is not None:
-        # A later job can have the same id, but not the same key revision.
+        # Identify the job by its key's create revision, because a later job can have the same id.
         created = job.stored.item.create_revision
         question = ask(
             ctx,

@@ -42,7 +42,7 @@ async def show(ctx: RequestContext) -> Page:
     sought = ctx.query.text("find")
     names = sorted(base for base in found if sought in base)
     chosen, pager = paged(ctx, names)
-    # A lock also waits for those under its name, which may be on another page.
+    # A lock also waits for the locks nested under its name, so read those too, even if they are on another page.
     prefixes = tuple(f"{base}/" for base in chosen)
     keys = [key for base in found if f"{base}/".startswith(prefixes) for key in found[base]]
     states = await lock_states(ctx.recipes, await read_queues(ctx.recipes, keys))
@@ -75,7 +75,7 @@ async def _remove_waiter(client: Client, name: str, key: bytes, token: int) -> s
         holders = [one for state in await lock_states(client, found) for one in state.holders]
         if any((to_bytes(one.key), one.token) == (key, token) for one in holders):
             return "The waiter has acquired the lock meanwhile, so it was not removed."
-        # It keeps waiting for as long as those ahead of it stay.
+        # The waiter cannot acquire the lock while those ahead of it remain, so delete its key only on that condition.
         ahead = sorted((one.token, one.key) for queue in found for one in queue.contenders if one.token < token)
         stay = [CreateRevision(other) == created for created, other in ahead[-GETS_MAX:]]
         result = await client.txn(when=[CreateRevision(key) == token, *stay], then=[Delete(key)], otherwise=[Get(key)])

@@ -27,7 +27,8 @@ async def show(ctx: RequestContext) -> Page:
     """Show alerts, a summary of the recipes in use, the members and ten minutes of charts."""
     reading = asyncio.create_task(_read(ctx, with_keys=ctx.monitor.leader is not None))
     await first_of(reading, _lose_patience(ctx))
-    # A read that started just before an outage would block until its deadline. A new read skips the cluster.
+    # A read that started just before an outage would block until its deadline. If it was cancelled for that reason,
+    # build the page without reading keys.
     return await _read(ctx, with_keys=False) if reading.cancelled() else reading.result()
 
 
@@ -45,7 +46,8 @@ async def _read(ctx: RequestContext, *, with_keys: bool) -> Page:
         if live is not None:
             live.check()
     except RecipeError as error:
-        # Some servers report their status to anybody. The alerts describe any other error of the catalog.
+        # Some servers report their status without a login, so only the catalog may reveal that a sign-in is required.
+        # The alerts describe its other errors.
         if requires_sign_in(error):
             raise
     found = await list_alerts(ctx.kv, monitor, live, ctx.namespace)

@@ -52,7 +52,8 @@ async def _show_queue(ctx: RequestContext, store: QueueStore) -> Page:
         read_page(store, state="dead", after=after, limit=DEAD_ITEMS_MAX),
         claims(ctx.recipes, name),
     )
-    if after and not dead.jobs:  # the page has become empty
+    # If this page has become empty, show the first page instead.
+    if after and not dead.jobs:
         after = ""
         dead = await read_page(store, state="dead", limit=DEAD_ITEMS_MAX)
     if name not in states:
@@ -92,7 +93,8 @@ async def change(ctx: RequestContext) -> Page | Done:
         return Done(f"{many(count, 'item')} requeued in {readable(name)}.", address)
     wanted = form.text("drop")
     store = QueueStore(ctx.recipes, name)
-    # Jobs that fail after the question are kept. Asking again instead might never end on a busy queue.
+    # Drop only the dead letters that existed when the confirmation was shown. Asking again whenever a new one arrives
+    # might never end on a busy queue.
     dead = await ctx.recipes.range(store.base + DEAD, prefix=True, count_only=True)
     to_type = "" if wanted else name
     until = form.number(SEEN) if is_confirmed(ctx, to_type) else dead.revision

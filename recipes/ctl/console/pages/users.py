@@ -129,7 +129,8 @@ def _needed(ctx: RequestContext, field: str, what: str) -> str:
 async def _add_user(ctx: RequestContext) -> Page | Done:
     name = _needed(ctx, "user", "a user name").strip()
     password = ctx.form.text("password") or None
-    # The cluster does not tell whether a user has a password, so this cannot wait until authentication is enabled.
+    # Check this now. It cannot be checked when authentication is enabled, because the cluster does not reveal whether a
+    # user has a password.
     if name == ROOT and password is None and certificate_user(ctx.kv) != ROOT:
         raise RequestError(
             "Enter a password for root. Without one, nobody could sign in as root once authentication is enabled. "

@@ -81,7 +81,7 @@ class Printer:
         """Return the error for output that this format does not support."""
         return CommandError(EXIT_BAD_FEATURE, f"{self.name} not supported as output format")
 
-    # keys
+    # The methods below print the results of key commands.
 
     def get(self, response: rpc_pb2.RangeResponse) -> None:
         """Print a range."""
@@ -103,7 +103,7 @@ class Printer:
         """Print a watch response."""
         self.message(response)
 
-    # leases
+    # The methods below print the results of lease commands.
 
     def lease_grant(self, response: rpc_pb2.LeaseGrantResponse) -> None:
         """Print a new lease."""
@@ -125,7 +125,7 @@ class Printer:
         """Print all leases."""
         self.message(response)
 
-    # cluster and maintenance
+    # The methods below print the results of cluster and maintenance commands.
 
     def alarm(self, response: rpc_pb2.AlarmResponse) -> None:
         """Print alarms."""
@@ -179,7 +179,7 @@ class Printer:
         """Print the hash of a snapshot file. Has no generic rendering."""
         raise self.unsupported()
 
-    # auth
+    # The methods below print the results of authentication commands.
 
     def auth_status(self, response: rpc_pb2.AuthStatusResponse) -> None:
         """Print whether authentication is enabled."""

@@ -32,7 +32,8 @@ class FieldsPrinter(Printer):
     def _header(self, header: rpc_pb2.ResponseHeader) -> None:
         self._id("ClusterID", header.cluster_id)
         self._id("MemberID", header.member_id)
-        if header.revision:  # only key-related responses have one
+        # Only responses about keys have a revision.
+        if header.revision:
             self._field("Revision", header.revision)
         self._field("RaftTerm", header.raft_term)
 

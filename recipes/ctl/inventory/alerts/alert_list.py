@@ -28,7 +28,8 @@ async def list_alerts(client: Client, monitor: Monitor, live: LiveCatalog | None
     if live is None:
         advice = "Their keys cannot be read until the cluster is available."
         return [*found, Alert("info", "The applications were not checked", advice, kind=NOT_CHECKED)]
-    if not monitor.statuses:  # the cluster serves reads, so a role or a proxy withholds the status
+    # The cluster serves reads but no member reported its status, so a role or a proxy must be blocking that call.
+    if not monitor.statuses:
         advice = f"Cannot read their status: {readings[0].problem}."
         found = [Alert("info", "The members were not checked", advice, kind=NOT_CHECKED)]
     found += await _uncompacted(client, readings)
@@ -46,7 +47,8 @@ async def _uncompacted(client: Client, readings: Sequence[MemberState]) -> list[
         if revision := space.overdue_revision(status.revision, used, quota, report, raft_index=status.raft_index):
             try:
                 await client.range("health", revision=revision, count_only=True, serializable=True)
-            except ClientError:  # compacted, or permission denied
+            except ClientError:
+                # Either the revision is compacted, or this user may not check it. Neither is a reason for an alert.
                 break
             return [Alert("warn", space.NEVER_COMPACTED, space.COMPACTION_ADVICE, "/members", kind="never_compacted")]
     return []

@@ -69,7 +69,8 @@ class ClusterAccess:
         )
         if self.must_sign_in:
             config = replace(config, token=INVALID_TOKEN)
-        elif self.user is not None:  # a user who signed in must not act with the token of --auth-jwt-token
+        elif self.user is not None:
+            # A user who has signed in must not act with the token from --auth-jwt-token.
             config = replace(config, token=None)
         return client_for(config)
 

@@ -60,7 +60,8 @@ async def diagnose(connection: ClusterAccess, client: Client, service: str | Non
         failure = error
     monitor = Monitor(connection)
     try:
-        await monitor.refresh()  # not beside the scan, which would make the members look slow
+        # Poll the members before the scan. Running both concurrently would make the members look slow.
+        await monitor.refresh()
         async with connection.client() as root:
             if failure is None or not is_transient(failure):
                 live = LiveCatalog(root, prefix=client.namespace)
@@ -94,7 +95,8 @@ async def _date_messages(root: Client, catalog: Catalog) -> None:
 async def _find_consumers(root: Client, catalog: Catalog) -> None:
     async def find(queue: Resource) -> None:
         if await if_permitted(is_being_claimed(_client_of(root, queue), queue.name), False):
-            queue.consumer_seen_at = math.inf  # this holds however long the remaining reads take
+            # Infinity makes the consumer count as recently seen, however long the remaining reads take.
+            queue.consumer_seen_at = math.inf
 
     states = states_in(catalog, time.time())
     await asyncio.gather(*(find(queue) for queue, state in states.items() if state.no_worker is not None))

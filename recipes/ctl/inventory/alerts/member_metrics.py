@@ -51,7 +51,8 @@ def read_member_metrics(
     endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float, *, is_kvserver: bool, known: MemberMetrics
 ) -> MemberMetrics:
     """Read a member's metrics, or return ``known`` if it does not respond. Blocking."""
-    has_news = is_kvserver or known.space is None  # etcd's metrics only provide its quota
+    # Read etcd's metrics only once, because its quota is the only thing needed from them.
+    has_news = is_kvserver or known.space is None
     if not (has_news or endpoint.tls):
         return known
     shown, metrics = read_metrics(endpoint, tls, timeout, handshake_only=not has_news)

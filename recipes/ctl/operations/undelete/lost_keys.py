@@ -79,7 +79,8 @@ async def losses_backwards(
     """
     window = FIRST_WINDOW_REVISIONS
     compacted: CompactedError | None = None
-    first = max(first, 2)  # revision 1 is the empty store
+    # Revision 1 is the empty store, so the first change is at revision 2.
+    first = max(first, 2)
     while last >= first:
         start = max(first, last - window + 1)
         try:
@@ -174,7 +175,8 @@ async def replay(
 
 
 def _send(stream: MessageStream[WatchRequest, WatchResponse], request: WatchRequest) -> None:
-    with suppress(GrpcError):  # the stream has ended, and its reader raises the reason
+    # If the stream has ended, the next `recv` raises the reason.
+    with suppress(GrpcError):
         stream.send(request)
 
 

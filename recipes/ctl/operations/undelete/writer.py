@@ -36,7 +36,8 @@ class UndoWriter:
 
     def __init__(self, client: Client, plan: Sequence[RestoreStep]) -> None:
         self._client = client
-        # Overwrite last, so that until then an interrupted restore is not itself the latest change to undo.
+        # Restore the deleted keys first, and overwrite existing keys last. A restore that is interrupted before then
+        # does not itself become the latest change to undo.
         self._steps = sorted(
             (step for step in plan if step.action.is_written),
             key=lambda step: (step.current is not None, step.old.mod_revision),
@@ -75,7 +76,8 @@ class UndoWriter:
                 found = result.range(place).first
                 if (found.mod_revision if found else 0) == _seen(step):
                     unchanged.append(step)
-                elif found and found.value == step.old.value:  # e.g. by the last txn of an interrupted run
+                elif found and found.value == step.old.value:
+                    # The key is already restored, for example by the last txn of an interrupted run.
                     self.written += 1
                 else:
                     self.missed.append(step.old.key)
@@ -104,7 +106,8 @@ def _batches(steps: Sequence[RestoreStep]) -> Iterator[list[RestoreStep]]:
     batch: list[RestoreStep] = []
     filled = 0
     for step in steps:
-        size = 3 * len(step.old.key) + len(step.old.value)  # the key is in the compare and in both branches
+        # The key counts three times, because it is in the comparison and in both branches.
+        size = 3 * len(step.old.key) + len(step.old.value)
         is_full = len(batch) == TXN_KEYS_MAX or filled + size > TXN_BYTES_MAX
         revision = step.old.mod_revision
         if batch and (is_full or (revision in dated and revision != batch[-1].old.mod_revision)):

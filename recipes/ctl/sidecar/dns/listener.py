@@ -83,7 +83,8 @@ class _DnsDatagrams(asyncio.DatagramProtocol):
                 if left:
                     data, addr = udp.recvfrom(_QUERY_BYTES)
         except BlockingIOError:
-            return  # no more queries; or the send buffer is full, and the client will retry
+            # Either no more queries are waiting, or the send buffer is full and the client will retry.
+            return
         except OSError as error:
             logger.debug("failed to send a DNS response: %r", error)
 
@@ -107,7 +108,8 @@ class _DnsStreams:
         await asyncio.gather(*self._tasks.values())
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.transport.set_write_buffer_limits(0)  # so that drain() flushes everything
+        # With a limit of 0, drain() waits until everything has been sent.
+        writer.transport.set_write_buffer_limits(0)
         try:
             while True:
                 async with asyncio.timeout(IDLE_SECONDS_MAX):
@@ -117,7 +119,8 @@ class _DnsStreams:
                         return
                     writer.write(len(answer).to_bytes(2) + answer)
                     await writer.drain()
-                await asyncio.sleep(0)  # yield to other clients between pipelined queries
+                # Yield to other clients between pipelined queries.
+                await asyncio.sleep(0)
         except (OSError, asyncio.IncompleteReadError) as error:
             logger.debug("DNS connection closed: %r", error)
         finally:

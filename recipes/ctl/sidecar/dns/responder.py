@@ -37,7 +37,8 @@ _PLAIN_UDP_BYTES = 512
 _TCP_BYTES = 65535
 _HEADER_BYTES = 12
 _TYPE_AND_CLASS_BYTES = 4
-_RECORD_BYTES = 12  # record header: a pointer to the query name, type, class, TTL and length
+# A record's header has a pointer to the query name, the type, the class, the TTL and the length.
+_RECORD_BYTES = 12
 _CACHE_ENTRY_BYTES = 800  # Python's memory overhead per cached response
 _OPCODE_AND_RD = 0x7900
 
@@ -51,7 +52,9 @@ class _CachedResponse:
     __slots__ = ("cuts", "header", "kind", "records", "rest")
 
     def __init__(self, wire: bytes, name_end: int, records: Sequence[dns.rrset.RRset]) -> None:
-        count = int.from_bytes(wire[6:8])  # less than len(records) if the response is truncated
+        # This is the number of answer records in the response. It is less than len(records) if the response is
+        # truncated.
+        count = int.from_bytes(wire[6:8])
         *cuts, size = accumulate((_RECORD_BYTES + len(one[0].data) for one in records[:count]), initial=0)
         start = name_end + _TYPE_AND_CLASS_BYTES
         self.header = wire[2:_HEADER_BYTES]
@@ -111,7 +114,9 @@ class DnsResponder:
         size = _TCP_BYTES if is_tcp else min(max(query.payload, _PLAIN_UDP_BYTES), UDP_BYTES_MAX)
         wire = response.to_wire(max_size=size, prefer_truncation=True)
         asked = query.question[0].name
-        if not self._is_loaded or asked.to_wire() != name:  # a zero byte within a label, or a pointer
+        # Cache nothing before the zone is loaded, or if the name in the cache key is not the real name. That happens if
+        # a label contains a zero byte, or if the name uses a compression pointer.
+        if not self._is_loaded or asked.to_wire() != name:
             return wire
         cached = _CachedResponse(wire, name_end, response.answer)
         self._store(self._zone.subject(asked), question, cached, len(message) + len(wire) + _CACHE_ENTRY_BYTES)
@@ -134,7 +139,9 @@ class DnsResponder:
         if not records:
             response.authority.append(self._rrset(zone.origin, zone.soa))
             return Rcode.NXDOMAIN if records is None else Rcode.NOERROR
-        random.shuffle(records)  # for clients that always miss the cache, such as those with a new cookie per query
+        # Shuffle here too, for clients that always miss the cache, such as those that send a new cookie with each
+        # query.
+        random.shuffle(records)
         response.answer.extend(self._rrset(asked.name, record) for record in records)
         for target in dict.fromkeys(record.target for record in records if isinstance(record, SRV)):
             response.additional.extend(self._rrset(target, address) for address in zone.addresses(target))

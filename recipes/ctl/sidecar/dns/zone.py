@@ -149,7 +149,8 @@ class ServiceZone:
     def _hosts(self, name: dns.name.Name) -> list[str]:
         """Return the IP addresses and external hosts for a name. Services may refer to each other, even in cycles."""
         hosts, names = [], [name]
-        for each in names:  # grows during iteration
+        # The loop appends to `names`, and so visits the names that it discovers too.
+        for each in names:
             match self._labels(each):
                 case [label, b"addr"] if _HEXADECIMAL.fullmatch(label):
                     hosts.append(str(ip_address(bytes.fromhex(label.decode()))))

@@ -39,7 +39,8 @@ OUTPUT_BYTES_MAX = 4096
 
 _LOCK_POLL_SECONDS = 0.05
 
-_CONTENT_ATTRIBUTES = {"security.capability", "security.evm", "security.ima"}  # valid for the old content only
+# These extended attributes are valid only for the old content, so they are not copied.
+_CONTENT_ATTRIBUTES = {"security.capability", "security.evm", "security.ima"}
 
 
 class InstallError(Exception):
@@ -76,7 +77,8 @@ def install(contents: Mapping[TargetFile, bytes], environ: Mapping[str, str], se
     """
     outdated = [target for target, content in contents.items() if not _is_installed(target, content)]
     with ExitStack() as locks:
-        for path in sorted({_sibling(target, "lock") for target in outdated}):  # A common order prevents deadlocks.
+        # Take the locks in sorted order, which prevents deadlocks between processes.
+        for path in sorted({_sibling(target, "lock") for target in outdated}):
             locks.enter_context(_lock(path, seconds))
         # The previous holder of a lock may have installed the same content.
         changed = [target for target in outdated if not _is_installed(target, contents[target])]
@@ -151,7 +153,8 @@ def _replace(target: TargetFile, undo: ExitStack) -> None:
 
 def _restore(old: Path, path: Path) -> None:
     if content_of(old) == content_of(path) and old.stat().st_mode == path.stat().st_mode:
-        old.unlink()  # the destination may not be replaceable
+        # The destination is unchanged, so leave it alone. It may not even be replaceable.
+        old.unlink()
     else:
         _move(old, path)
 
@@ -163,7 +166,8 @@ def _move(source: Path, path: Path) -> None:
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise
-        with open(source, "rb") as new, open(path, "r+b") as file:  # not truncated first: readers never see it empty
+        # Overwrite the file and truncate it afterwards, so that readers never see it empty.
+        with open(source, "rb") as new, open(path, "r+b") as file:
             if source.stat().st_mode != path.stat().st_mode:
                 shutil.copymode(source, path)
             shutil.copyfileobj(new, file)
@@ -200,12 +204,15 @@ def _copy_attributes(source: Path, path: Path) -> None:
     if sys.platform == "linux":
         wanted = _attributes(source)
         present = _attributes(path)
-        for name in sorted((wanted.keys() | present.keys()) - _CONTENT_ATTRIBUTES, reverse=True):  # user.* needs mode w
+        # Reverse order sets the user.* attributes before the ACL (system.*), which could remove the write permission
+        # that they need.
+        for name in sorted((wanted.keys() | present.keys()) - _CONTENT_ATTRIBUTES, reverse=True):
             is_acl = name.startswith("system.")
             try:
                 if name in wanted and wanted[name] != present.get(name):
                     os.setxattr(path, name, wanted[name])
-                elif name not in wanted and is_acl:  # inherited from the directory
+                elif name not in wanted and is_acl:
+                    # Remove an ACL that the new file has inherited from its directory.
                     os.removexattr(path, name)
             except OSError as error:
                 if is_acl:
@@ -227,7 +234,8 @@ def _attributes(path: Path) -> dict[str, bytes]:
 def _run(commands: Sequence[str], environ: Mapping[str, str], seconds: float) -> None:
     """Run shell commands in sequence. Background processes that they start, such as a server, keep running."""
     for command in filter(None, commands):
-        with tempfile.TemporaryFile() as output:  # such a server would hold a pipe open
+        # Capture the output in a file, because a server that the command starts would hold a pipe open.
+        with tempfile.TemporaryFile() as output:
             process = subprocess.Popen(
                 command,
                 shell=True,

@@ -109,7 +109,9 @@ class FileUpdater:
     async def _update_or_keep(self) -> bool:
         try:
             return await self.update()
-        except ClientError:  # the cluster is unreachable, and existing files stay in use
+        except ClientError:
+            # The cluster is unreachable, but the existing files stay in use, so the updater may still report that it is
+            # ready.
             self._notify_if_ready()
             raise
 
@@ -133,12 +135,15 @@ class FileUpdater:
             try:
                 await asyncio.wait({updating})
             except asyncio.CancelledError:
-                await asyncio.gather(updating, return_exceptions=True)  # leave no file unchecked
+                # Let the thread finish, so that no file is left installed without having been checked.
+                await asyncio.gather(updating, return_exceptions=True)
                 raise
             is_current &= updating.result()
         self._resolver.keep_only(self._hosts_in_round)
         self._lookup_seconds = LOOKUP_SECONDS
-        if is_current:  # a template that failed has not read all that it needs
+        # Drop unused watches only after a full success, because a template that failed has not read all the keys that
+        # it needs.
+        if is_current:
             await self._view.keep_only(self._read_in_round)
         return is_current
 
@@ -154,7 +159,7 @@ class FileUpdater:
         found = {host: self._resolver.addresses(host) for host in hosts}
         return {host: [str(ip) for ip in ips if ip.version == ips[0].version] for host, ips in found.items()}
 
-    # run in the worker thread
+    # The methods below run on the worker thread.
 
     def _read(self, selection: Selection) -> Mapping[str, bytes]:
         if selection not in self._read_in_round:
@@ -179,7 +184,8 @@ class FileUpdater:
             else:
                 for target in install(contents, self._invocation.environ, self._flags.seconds("reload-timeout")):
                     self._invocation.eprint(f"wrote {target.destination}")
-        except DeadlineExceededError:  # an OSError too
+        except DeadlineExceededError:
+            # This error is a subclass of OSError, so keep the next clause from catching it.
             raise
         except (RenderError, InstallError, OSError) as error:
             self._needs_retry |= not isinstance(error, RenderError)
