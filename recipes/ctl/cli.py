@@ -73,7 +73,7 @@ def main(
     if argv is None:
         # All output is flushed. Skip interpreter shutdown: it takes longer than a get, and fails on the thread that
         # reads stdin for an interactive watch.
-        # Windows exit codes are unsigned, but os._exit takes a signed 32-bit integer.
+        # The code is converted because Windows exit codes are unsigned, but os._exit takes a signed 32-bit integer.
         os._exit(code if code < 2**31 else code - 2**32)
     return code
 
