@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 
 class SecureTransport(asyncio.Transport, asyncio.Protocol):
-    """Acts as the protocol of a plain transport and as a TLS transport. Hot path: "range, TLS" in ``make bench``.
+    """Acts as the protocol of a plain transport and as a TLS transport. Hot path: benchmark "range, TLS".
 
     Args:
         machine: the connection's TLS state, after the handshake.

@@ -1,4 +1,4 @@
-"""``python -m tests.bench``, ``make bench``: our node beside genuine etcd on this machine.
+"""``python -m tests.bench``, ``make bench NAME=one-member``: our node beside genuine etcd on this machine.
 
 Each case gets two fresh servers; both stand ready, one works: they are loaded in turn, round after round, and who
 begins alternates.

@@ -1,4 +1,4 @@
-"""``python -m tests.bench.peers``, ``make bench-peers``: the table of the speed page. About a minute per round."""
+"""``python -m tests.bench.peers``, ``make bench NAME=peers``: the table of the speed page. About a minute per round."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``python -m tests.bench.workloads``, ``make bench-recipes``: runs each row on a fresh server.
+"""``python -m tests.bench.workloads``, ``make bench NAME=recipes``: runs each row on a fresh server.
 
 The same library runs on kvserver and on etcd, with one and three members. Other products are in ``tests.bench.peers``.
 """

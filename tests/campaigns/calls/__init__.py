@@ -1,1 +1,1 @@
-"""Calls between services while instances are killed and restarted: ``make test-calls``."""
+"""Calls between services while instances are killed and restarted: ``make campaign NAME=calls``."""

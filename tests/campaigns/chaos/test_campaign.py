@@ -1,4 +1,4 @@
-"""One round of the chaos campaign; ``make test-chaos`` is the long form."""
+"""One round of the chaos campaign; ``make campaign NAME=chaos`` is the long form."""
 
 from __future__ import annotations
 

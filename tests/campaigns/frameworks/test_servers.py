@@ -1,4 +1,4 @@
-"""The short form of the server matrix; ``make test-frameworks`` is the long form."""
+"""The short form of the server matrix; ``make campaign NAME=frameworks`` is the long form."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from kvserver.wire.server_connection import ServerConnection
 from tests.campaigns.fuzz.choices import Choices, pieces
 from tests.kvserver.web.support import FakeNode
 from tests.kvserver.wire import raw
-from tests.support.clock import Clock
+from tests.support.timers import Timers
 
 MESSAGE_BYTES_MAX = 150_000
 SHARES = RequestShares(admitted_bytes=150_000, unadmitted_bytes=300_000)
@@ -113,7 +113,7 @@ class _Script:
     """The server side, and the steps that concern all connections."""
 
     def __init__(self) -> None:
-        self.timer = Clock()
+        self.timer = Timers()
         self.backlog_bytes = 0
         self.requests = RequestBudget(SHARES, self.timer.call_later, lambda: self.backlog_bytes)
         self.responses = ResponseBudget(1 << 20, self.timer.call_later)

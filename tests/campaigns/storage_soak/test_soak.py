@@ -1,4 +1,4 @@
-"""The short form of the storage soak; ``make test-storage-soak`` is the long form."""
+"""The short form of the storage soak; ``make campaign NAME=storage-soak`` is the long form."""
 
 from __future__ import annotations
 

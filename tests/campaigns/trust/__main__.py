@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.campaigns.trust.catalog import CAMPAIGNS, STEPS
+from tests.campaigns.catalog import EVIDENCE, STEPS
 from tests.campaigns.trust.pages import TABLES, Table, write_table
 from tests.campaigns.trust.requirements import missing
 from tests.campaigns.trust.results import Attempt, Results
@@ -88,8 +88,8 @@ def main() -> int:
         parser.error("these steps need Linux")
     if options.release:
         return check_release(ROOT, STEPS, named or STEPS, TABLES)
-    run(ROOT, named or CAMPAIGNS, TABLES)
-    return print_status(ROOT, named or CAMPAIGNS)
+    run(ROOT, named or EVIDENCE, TABLES)
+    return print_status(ROOT, named or EVIDENCE)
 
 
 if __name__ == "__main__":

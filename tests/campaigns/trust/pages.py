@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import mode
 from typing import NamedTuple
 
-from tests.campaigns.trust.catalog import CAMPAIGNS, PLATFORMS
+from tests.campaigns.catalog import EVIDENCE, PLATFORMS
 from tests.campaigns.trust.results import Results
 from tests.campaigns.trust.step import ROOT, Step
 
@@ -23,7 +23,7 @@ class Table(NamedTuple):
 
 
 TABLES = (
-    Table("docs/trust.md", "| guarantee | campaign | result |", CAMPAIGNS),
+    Table("docs/trust.md", "| guarantee | campaign | result |", EVIDENCE),
     Table("docs/versions.md", "| platform and tests | check | result |", PLATFORMS),
 )
 

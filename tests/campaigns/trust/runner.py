@@ -14,7 +14,7 @@ from pathlib import Path
 from kvserver import __version__
 from tests.campaigns.trust.fingerprint import fingerprint, git
 from tests.campaigns.trust.results import Attempt
-from tests.campaigns.trust.step import Lane, Step
+from tests.campaigns.trust.step import Lane, Step, split_command
 from tests.campaigns.trust.verdict import judge
 
 LOGS = "build/trust"
@@ -52,7 +52,7 @@ async def _execute(root: Path, step: Step, log: Path) -> int:
         process = await asyncio.create_subprocess_exec(
             *supervisor,
             *priority,
-            *step.arguments,
+            *split_command(step.command),
             cwd=root,
             env=_environment(),
             stdin=asyncio.subprocess.PIPE,

@@ -1,17 +1,21 @@
-"""One check that a release requires."""
+"""One entry of the catalog: a check that a release requires, a campaign or a benchmark."""
 
 from __future__ import annotations
 
 import shlex
 import sys
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 
-PRODUCT = ("kvserver", "recipes", "pyproject.toml", ".ci/constraints.txt")
-"""The inputs of the long steps. They leave out the tests and the manual, so that a correction there is cheap."""
+SERVER = ("kvserver", "pyproject.toml", ".ci/constraints.txt")
+"""The server and its dependencies."""
+
+PRODUCT = (*SERVER, "recipes")
+"""The inputs of most long steps. They leave out the tests and the manual, so that a correction there is cheap."""
 
 EVERYTHING = (".",)
 
@@ -27,6 +31,29 @@ class Lane(Enum):
     """The step runs in real time, and mostly waits for timers."""
     SIMULATED = auto()
     """The step runs in virtual time, and therefore at the lowest priority."""
+
+
+@dataclass(frozen=True)
+class ByHand:
+    """How ``make campaign`` or ``make bench`` runs a step.
+
+    A variable on make's command line becomes the option of the same name, so ``BUDGET_MIB=8`` adds ``--budget-mib 8``.
+
+    Attributes:
+        command: Replaces the step's command, which may have the size, the seed and the output files of a release.
+        hint: What the list of names adds to the step's description, such as useful variables.
+        defaults: The values of variables that are not given. An empty value omits the option.
+        templates: The arguments for those variables that have no option of their name. ``{}`` stands for the value.
+        then: Further commands, which get no options.
+        packages: The arguments of pip that install what ``make venv`` does not.
+    """
+
+    command: str = ""
+    hint: str = ""
+    defaults: Mapping[str, str] = field(default_factory=dict)
+    templates: Mapping[str, str] = field(default_factory=dict)
+    then: tuple[str, ...] = ()
+    packages: str = ""
 
 
 @dataclass(frozen=True)
@@ -51,9 +78,9 @@ class Step:
     expected_skips: tuple[str, ...] = ()
     prints_result: bool = True
     timeout_seconds: float = 7200
+    by_hand: ByHand = field(default_factory=ByHand)
 
-    @property
-    def arguments(self) -> list[str]:
-        """The command's words, with the running interpreter in place of ``python``."""
-        program, *rest = shlex.split(self.command)
-        return [sys.executable if program == "python" else program, *rest]
+
+def split_command(command: str) -> list[str]:
+    """Return a command's words, with the running interpreter in place of ``python``."""
+    return [sys.executable if word == "python" else word for word in shlex.split(command)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import shlex
 import subprocess
@@ -12,19 +13,22 @@ from pathlib import Path
 import pytest
 
 from kvserver import __version__
-from tests.campaigns.__main__ import choices
+from tests.campaigns.__main__ import CHOICES
+from tests.campaigns.catalog import BENCHMARKS, CAMPAIGNS, STEPS
 from tests.campaigns.trust.__main__ import check_release, run
-from tests.campaigns.trust.catalog import STEPS
-from tests.campaigns.trust.fingerprint import RESULTS_FILE, git
+from tests.campaigns.trust.fingerprint import RESULTS_FILE, fingerprint, git
 from tests.campaigns.trust.pages import TABLES, Table, render
 from tests.campaigns.trust.results import Attempt, Results
 from tests.campaigns.trust.runner import LOGS
-from tests.campaigns.trust.step import EVERYTHING, ROOT, Lane, Step
+from tests.campaigns.trust.step import EVERYTHING, ROOT, Lane, Step, split_command
 from tests.support.platforms import needs_linux
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_linux("the campaigns")]
 
 PASS = "print('Summary: fine')"
+
+INPUTS = {each.name: each.inputs for each in STEPS}
+WITHOUT_RECIPES = {"raft", "replicas", "sim", "sim-mutants", "forming", "forming-mutants", "fuzz"}
 
 
 @pytest.fixture
@@ -191,8 +195,82 @@ def test_the_pages_show_the_stored_results(shown: Table) -> None:
 
 def test_make_campaign_knows_every_name_on_the_trust_page() -> None:
     names = set(re.findall(r"\| `([\w-]+)` \|", (ROOT / "docs/trust.md").read_text()))
-    assert {"healing", "soak", "kubernetes"} <= names <= set(choices())
+    assert {"healing", "soak", "kubernetes"} <= names <= set(CHOICES["campaign"])
 
 
-def test_each_step_has_its_own_name() -> None:
-    assert len({each.name for each in STEPS}) == len(STEPS)
+@pytest.mark.parametrize("steps", [STEPS, CAMPAIGNS, BENCHMARKS], ids=["release", "campaign", "bench"])
+def test_each_step_has_its_own_name(steps: list[Step]) -> None:
+    assert len({each.name for each in steps}) == len(steps)
+
+
+@pytest.mark.parametrize(
+    ("edited", "repeated"),
+    [
+        ("recipes/locks/lock.py", set()),
+        ("kvserver/raft/core.py", WITHOUT_RECIPES),
+        ("kvserver/mvcc/store.py", WITHOUT_RECIPES - {"raft"}),
+        ("kvserver/__init__.py", WITHOUT_RECIPES - {"raft"}),
+        ("pyproject.toml", WITHOUT_RECIPES - {"raft"}),
+        ("tests/campaigns/raft_explorer/invariants.py", {"raft"}),
+    ],
+)
+def test_an_edit_repeats_only_the_server_campaigns_that_it_can_affect(
+    root: Path, edited: str, repeated: set[str]
+) -> None:
+    before = {name: fingerprint(root, INPUTS[name]) for name in WITHOUT_RECIPES}
+    (root / edited).parent.mkdir(parents=True, exist_ok=True)
+    (root / edited).write_text("edited")
+    assert {name for name in before if fingerprint(root, INPUTS[name]) != before[name]} == repeated
+
+
+def test_all_other_steps_depend_on_the_recipes() -> None:
+    assert {name for name, inputs in INPUTS.items() if {"recipes", "."}.isdisjoint(inputs)} == WITHOUT_RECIPES
+
+
+def test_every_input_exists() -> None:
+    assert {path for inputs in INPUTS.values() for path in inputs if not (ROOT / path).exists()} == set()
+
+
+@pytest.fixture(scope="module")
+def import_graph():
+    # The main suite also collects this file, in an environment without the linters.
+    import grimp
+
+    return grimp.build_graph("kvserver", "tests", include_external_packages=True, cache_dir=None)
+
+
+def imported_modules(graph, package: str) -> set[str]:
+    """Return all that a campaign can import, also within functions, and the packages that contain those modules."""
+    # The search starts at every module of the campaign, because the fuzzer imports its targets by name.
+    waiting = {module for module in graph.find_descendants(package) if ".test_" not in module}
+    found = set()
+    while waiting:
+        module = waiting.pop()
+        found.add(module)
+        waiting |= {module.rsplit(".", 1)[0], *graph.find_modules_directly_imported_by(module)} - found
+    return found
+
+
+def is_only_the_version(file: str) -> bool:
+    _docstring, *statements = ast.parse((ROOT / file).read_text()).body
+    return list(map(ast.unparse, statements)) == [
+        "from __future__ import annotations",
+        f"__version__ = {__version__!r}",
+    ]
+
+
+@pytest.mark.parametrize("name", sorted(WITHOUT_RECIPES))
+def test_the_inputs_of_a_server_campaign_cover_all_that_it_imports(import_graph, name: str) -> None:
+    _python, _flag, package, *_ = split_command(CHOICES["campaign"][name].command)
+    uncovered = set()
+    for module in imported_modules(import_graph, package) - sys.stdlib_module_names:
+        path = module.replace(".", "/")
+        sources = [file for file in (f"{path}.py", f"{path}/__init__.py") if (ROOT / file).exists()]
+        # A module without a source here belongs to a dependency, whose version the constraints decide.
+        file = Path(sources[0] if sources else ".ci/constraints.txt")
+        if not any(map(file.is_relative_to, INPUTS[name])):
+            uncovered.add(file.as_posix())
+    # Importing any part of kvserver runs this file, but only kvserver/version.py reads the version from it.
+    if is_only_the_version("kvserver/__init__.py"):
+        uncovered.discard("kvserver/__init__.py")
+    assert uncovered == set(), "add these to the step's inputs in tests/campaigns/catalog.py, or do not import them"

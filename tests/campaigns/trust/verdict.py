@@ -9,7 +9,7 @@ from tests.campaigns.trust.step import Step
 
 EXPECTED_SKIPS = (
     # Another command runs these tests.
-    "make test-(guides|kubernetes)$",
+    "make campaign NAME=(guides|kubernetes)$",
     "runs with python -m tests.platforms windows",
     # These tests apply only to some versions of Python or pydantic, and another step has such a version.
     "eager tasks need Python 3.12",

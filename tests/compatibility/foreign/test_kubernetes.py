@@ -18,7 +18,7 @@ PROGRAM = place("kubernetes")
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(not os.environ.get("TESTS_KUBERNETES"), reason="make test-kubernetes")
+@pytest.mark.skipif(not os.environ.get("TESTS_KUBERNETES"), reason="make campaign NAME=kubernetes")
 @pytest.mark.parametrize(("members", "by_streams"), [(1, "true"), (3, "false")])
 def test_kubernetes_storage_layer_gets_the_same_results_as_on_the_genuine_server(members: int, by_streams: str) -> None:
     if newest() == OLD:

@@ -1,6 +1,6 @@
 """Every command of every guide is typed as printed, in a reader's order, and does what the page says.
 
-``make test-slow`` takes the journeys that are not marked ``long``, ``make test-guides`` all of them.
+``make test-slow`` takes the journeys that are not marked ``long``, ``make campaign NAME=guides`` all of them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.docs.guides.reader import DOCS, Reader, blocks, sections
 from tests.recipes.ctl.sidecar.daemons import needs
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(900)]
-long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-guides")
+long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make campaign NAME=guides")
 
 NOT_RUN = {
     "use-with-django",  # tests/docs/test_django_guide.py follows it without containers

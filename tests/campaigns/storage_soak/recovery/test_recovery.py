@@ -1,4 +1,4 @@
-"""The short form of the recovery soak; ``make test-storage-soak`` runs every phase on both cluster sizes."""
+"""The short form of the recovery soak; ``make campaign NAME=storage-recovery`` is the long form."""
 
 from __future__ import annotations
 

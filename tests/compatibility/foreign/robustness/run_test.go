@@ -74,7 +74,7 @@ func chosenFault(t *testing.T) fault {
 }
 
 func TestRun(t *testing.T) {
-	require.NotEmpty(t, *programs, "start this with `make test-robustness`")
+	require.NotEmpty(t, *programs, "start this with `make campaign NAME=robustness`")
 	// The numbers of faults and loads have no common divisor, so every pair has its turn.
 	f, l, log := chosenFault(t), loads[*number%len(loads)], zaptest.NewLogger(t)
 	c := newCluster(t, log, f.members, rand.New(rand.NewPCG(uint64(*number), 0)))

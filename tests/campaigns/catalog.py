@@ -1,8 +1,10 @@
-"""All that a release requires, sized for two cores, and the campaigns that ``make campaign`` offers."""
+"""The only list of campaigns, benchmarks and release steps. A release's commands are sized for two cores."""
 
 from __future__ import annotations
 
-from tests.campaigns.trust.step import EVERYTHING, PRODUCT, Lane, Step
+from dataclasses import replace
+
+from tests.campaigns.trust.step import EVERYTHING, PRODUCT, SERVER, ByHand, Lane, Step
 
 _DATABASES = ("postgres", "mariadbd", "mariadb")
 _NETWORK = ("root", "unshare", "nsenter", "ip", "nft", "vde_switch", "wirefilter", "haproxy")
@@ -12,6 +14,49 @@ _DAEMONS = ("systemctl", "systemd-resolved", "nginx", "pgbouncer", "dnsmasq", "p
 _LONG_SUITES = ("history", "strace", *_DATABASES, *_NETWORK, *_BROWSER, *_OTHER_CLIENTS, *_DAEMONS)
 
 _WITH_SAMPLES = (*PRODUCT, "examples", "README.md")
+
+# Each of these inputs has all the files that its campaign imports, which test_trust.py checks.
+_EVERY_CAMPAIGN = ("tests/__init__.py", "tests/campaigns/__init__.py", "tests/campaigns/summary.py")
+_RAFT_CHECKERS = (
+    "tests/kvserver/__init__.py",
+    *(f"tests/kvserver/raft/{name}.py" for name in ("__init__", "invariants", "simulation")),
+)
+# The search reads neither the version nor any third-party package, so a new version number does not repeat it.
+_RAFT_INPUTS = (
+    "kvserver/raft",
+    "kvserver/limits.py",
+    "tests/campaigns/raft_explorer",
+    *_RAFT_CHECKERS,
+    *_EVERY_CAMPAIGN,
+)
+_SIM_INPUTS = (
+    *SERVER,
+    "tests/campaigns/sim",
+    *(f"tests/campaigns/faults/{name}.py" for name in ("__init__", "checker", "translation")),
+    *(f"tests/support/{name}.py" for name in ("__init__", "member", "simfs")),
+    "tests/kvserver/raft/mutants.py",
+    *_RAFT_CHECKERS,
+    *_EVERY_CAMPAIGN,
+)
+_FORMING_INPUTS = (*SERVER, "tests/campaigns/sim/__init__.py", "tests/campaigns/sim/forming", *_EVERY_CAMPAIGN)
+_REPLICAS_INPUTS = (
+    *SERVER,
+    "tests/campaigns/replicas",
+    *(f"tests/kvserver/{name}.py" for name in ("__init__", "auth/__init__", "auth/lease_model")),
+    *_EVERY_CAMPAIGN,
+)
+_FUZZ_INPUTS = (
+    *SERVER,
+    "tests/campaigns/fuzz",
+    *(f"tests/kvserver/{name}.py" for name in ("__init__", "api/fakes", "web/support", "wire/raw")),
+    *(f"tests/kvserver/{package}/__init__.py" for package in ("api", "web", "wire")),
+    *(f"tests/support/{name}.py" for name in ("__init__", "simfs", "timers")),
+    *_EVERY_CAMPAIGN,
+)
+
+_POSITIONAL_ONLY = {"ONLY": "{}"}
+_ONLY_ONE_PHRASE = {"ONLY": '--only "{}"'}
+_OTHER_PRODUCTS = "-e .[bench]"
 
 _OLD_PACKAGES = (
     "earlier releases need protobuf 6",
@@ -51,6 +96,13 @@ _QUICK_CHECKS = [
     ),
 ]
 
+_ARM64 = Step(
+    "arm64",
+    "Linux on 64-bit ARM, emulated by qemu",
+    "python -m tests.platforms.arm64",
+    needs=("micromamba", "qemu-aarch64-static"),
+)
+
 _OTHER_PLATFORMS = [
     *(
         Step(
@@ -79,12 +131,7 @@ _OTHER_PLATFORMS = [
         "python -m tests.platforms oldest --short",
         expected_skips=_OLD_PACKAGES,
     ),
-    Step(
-        "arm64",
-        "Linux on 64-bit ARM, emulated by qemu",
-        "python -m tests.platforms.arm64",
-        needs=("micromamba", "qemu-aarch64-static"),
-    ),
+    _ARM64,
     Step(
         "windows",
         "[Windows](#windows), under Wine: a few tests",
@@ -106,7 +153,10 @@ _SLOW_SUITES = [
 ]
 
 _JITTER = Step(
-    "jitter", "The recipes' tests pass with delays and stalls", "python -m tests.campaigns.jitter --seeds 10"
+    "jitter",
+    "The recipes' tests pass with delays and stalls",
+    "python -m tests.campaigns.jitter --seeds 10",
+    by_hand=ByHand("python -m tests.campaigns.jitter", "ONLY=FILE SEEDS=20 SEED=7", templates=_POSITIONAL_ONLY),
 )
 
 _MUTATION = Step(
@@ -117,28 +167,132 @@ _MUTATION = Step(
     timeout_seconds=1800,
 )
 
+_GROWTH = Step(
+    "growth",
+    "With ten times the data, no operation's cost grows beyond its stated limit",
+    "python -m tests.bench.growth",
+    Lane.SIMULATED,
+)
+
 _NARROW_ROLES = Step("narrow-roles", "The recipes touch only the keys that their roles grant", "make test-narrow-roles")
 
 PLATFORMS = [_MAIN_SUITE, *_SLOW_SUITES, *_OTHER_PLATFORMS]
 """The rows of the table in ``docs/versions.md``."""
 
-_BENCHMARKS = [
-    Step(f"bench-{name}", "Figures for the README", f"{command} --rounds 3 --write", needs=needs, prints_result=False)
-    for name, command, needs in [
-        ("puts", "python -m tests.bench --members 3 --only 'range 100x1,every member 100x1'", ("go", "h2load")),
-        ("cluster", "python -m tests.bench.cluster", ("go",)),
-        ("peers", "python -m tests.bench.peers", ("history", "redis-server")),
-        ("coordination", "python -m tests.bench.coordination", ("redis-server", "nats-server", "java", "zookeeper")),
-    ]
+_CLUSTER = Step(
+    "cluster",
+    "The five recipes beside etcd, on one member and on three, also with TLS and a role",
+    "python -m tests.bench.cluster",
+    needs=("go",),
+    by_hand=ByHand(hint="5 minutes; ONLY=publish ROUNDS=3", templates=_ONLY_ONE_PHRASE),
+)
+_PEERS = Step(
+    "peers",
+    "Tasks and locks beside Dramatiq, Celery, Huey and redis-py",
+    "python -m tests.bench.peers",
+    needs=("history", "redis-server"),
+    by_hand=ByHand(
+        hint="6 minutes; ONLY=enqueue ROUNDS=3",
+        defaults={"ROUNDS": "5"},
+        templates=_ONLY_ONE_PHRASE,
+        packages=_OTHER_PRODUCTS,
+    ),
+)
+_COORDINATION = Step(
+    "coordination",
+    "The five recipes beside ZooKeeper, NATS JetStream and Redis, also with 2 ms of network delay",
+    "python -m tests.bench.coordination",
+    needs=("redis-server", "nats-server", "java", "zookeeper"),
+    by_hand=ByHand(hint="8 minutes; ONLY=delay", templates=_ONLY_ONE_PHRASE, packages=_OTHER_PRODUCTS),
+)
+_THREE_MEMBERS = Step(
+    "three-members",
+    "The throughput and latency of a cluster beside etcd",
+    "python -m tests.bench --members 3",
+    needs=("go", "h2load"),
+    by_hand=ByHand(hint="ROUNDS=3", defaults={"JSON": "bench-3.json"}, templates=_ONLY_ONE_PHRASE),
+)
+
+BENCHMARKS = [
+    _CLUSTER,
+    _PEERS,
+    _COORDINATION,
+    Step(
+        "one-member",
+        "The throughput and latency of a single server beside etcd",
+        "python -m tests.bench",
+        needs=("go", "h2load", "wrk"),
+        by_hand=ByHand(hint="ROUNDS=3", defaults={"JSON": "bench-1.json"}, templates=_ONLY_ONE_PHRASE),
+    ),
+    _THREE_MEMBERS,
+    Step(
+        "recipes",
+        "Locks and queues on kvserver and etcd, with one member and with three",
+        "python -m tests.bench.workloads",
+        by_hand=ByHand(hint="ONLY=queue", defaults={"JSON": "bench-recipes.json"}, templates=_ONLY_ONE_PHRASE),
+    ),
+    Step(
+        "outbox",
+        "The outbox's relay beside faststream-outbox, and its latency and costs",
+        "python -m tests.bench.outbox",
+        needs=("postgres",),
+        by_hand=ByHand(hint="10 minutes; ONLY=drain", packages=_OTHER_PRODUCTS),
+    ),
+    Step(
+        "fanout",
+        "The channel layer and the Socket.IO manager beside Redis, and locks under their load",
+        "python -m tests.bench.fanout",
+        needs=("redis-server",),
+        by_hand=ByHand(hint="2 minutes; RATE=100", packages=_OTHER_PRODUCTS),
+    ),
+    Step(
+        "round-trips",
+        "The sequential round trips of a service's start, calls and stop, beside the last release",
+        "python -m tests.bench.round_trips",
+        by_hand=ByHand(hint="2 minutes"),
+    ),
+    Step(
+        "fleet",
+        "What 1,000 services cost, and how they recover from server failures, beside the last release",
+        "python -m tests.bench.fleet",
+        by_hand=ByHand(hint="2 hours; ONLY=registered", templates={"ONLY": "--kinds {}"}),
+    ),
+    Step(
+        "rejoin",
+        "The requests with which 40 services recover from an outage, on throttled members",
+        "python -m tests.bench.fleet.rejoin",
+        by_hand=ByHand(hint="10 minutes"),
+    ),
+    Step(
+        "calls",
+        "The library's function calls for common operations; fails at 5 % more than in the last release",
+        "python -m tests.bench.operations",
+        by_hand=ByHand(hint="ONLY=lock", templates=_ONLY_ONE_PHRASE, then=("python -m tests.bench.calls",)),
+    ),
+    _GROWTH,
+]
+"""What ``make bench`` offers."""
+
+_README_BENCHMARKS = [
+    replace(step, name=f"bench-{step.name}", command=f"{step.command} --rounds 3 --write", prints_result=False)
+    for step in (
+        replace(
+            _THREE_MEMBERS, name="puts", command=f"{_THREE_MEMBERS.command} --only 'range 100x1,every member 100x1'"
+        ),
+        _CLUSTER,
+        _PEERS,
+        _COORDINATION,
+    )
 ]
 
-CAMPAIGNS = [
+EVIDENCE = [
     Step(
         "robustness",
         "Reads and writes are linearizable, and watches miss nothing",
         "python -m tests.compatibility.foreign.robustness --runs 26 --jobs 1 --folder build/trust/robustness",
         Lane.BUSY,
         needs=("go",),
+        by_hand=ByHand("python -m tests.compatibility.foreign.robustness", "RUNS=300 JOBS=4"),
     ),
     Step(
         "kills",
@@ -164,36 +318,44 @@ CAMPAIGNS = [
         "Raft stays safe when messages, writes and crashes are reordered",
         "python -m tests.campaigns.raft_explorer --seconds 1200",
         Lane.SIMULATED,
+        inputs=_RAFT_INPUTS,
+        by_hand=ByHand(hint="SECONDS=60 SEED=7"),
     ),
     Step(
         "replicas",
         "Replicas that apply one log by different paths agree",
         "python -m tests.campaigns.replicas --seed 7",
         Lane.SIMULATED,
+        inputs=_REPLICAS_INPUTS,
     ),
     Step(
         "sim",
         "A cluster survives power losses, disk faults and clock skew",
         "python -m tests.campaigns.sim --seeds 100 --processes 1",
         Lane.SIMULATED,
+        inputs=_SIM_INPUTS,
+        by_hand=ByHand("python -m tests.campaigns.sim", "SEEDS=1000", defaults={"SEEDS": "200"}),
     ),
     Step(
         "sim-mutants",
         "The cluster simulation detects bugs",
         "python -m tests.campaigns.sim --mutants",
         Lane.SIMULATED,
+        inputs=_SIM_INPUTS,
     ),
     Step(
         "forming",
         "Bootstrap and member replacement cause no split brain",
         "python -m tests.campaigns.sim.forming --seeds 5000",
         Lane.SIMULATED,
+        inputs=_FORMING_INPUTS,
     ),
     Step(
         "forming-mutants",
         "The bootstrap simulation detects bugs",
         "python -m tests.campaigns.sim.forming --mutants",
         Lane.SIMULATED,
+        inputs=_FORMING_INPUTS,
     ),
     Step(
         "healing",
@@ -207,12 +369,24 @@ CAMPAIGNS = [
         "Malformed input does not crash or hang the server's parsers",
         "python -m tests.campaigns.fuzz --seconds 20 --seed 7",
         Lane.BUSY,
+        inputs=_FUZZ_INPUTS,
+        by_hand=ByHand(
+            "python -m tests.campaigns.fuzz",
+            "10 minutes; SECONDS=30 ONLY=http2 SEED=7",
+            templates=_POSITIONAL_ONLY,
+            packages="-e .[fuzz]",
+        ),
     ),
     Step(
         "chaos",
         "The recipes keep their guarantees under faults",
         "python -m tests.campaigns.chaos --seconds 300 --seed 7 --tokens simple",
         Lane.BUSY,
+        by_hand=ByHand(
+            "python -m tests.campaigns.chaos",
+            "30 minutes; SECONDS=300 SEED=7 SERVER=etcd TOKENS=jwt; TOKENS= for no authentication",
+            defaults={"TOKENS": "simple"},
+        ),
     ),
     Step(
         "chaos-jwt",
@@ -234,6 +408,7 @@ CAMPAIGNS = [
         "python -m tests.campaigns.network --page tests/campaigns/network/RESULTS.md",
         Lane.ALONE,
         needs=_NETWORK,
+        by_hand=ByHand("python -m tests.campaigns.network", "ONLY=nat SEED=7"),
     ),
     Step(
         "model-tasks",
@@ -282,12 +457,14 @@ CAMPAIGNS = [
         "Idempotent calls survive restarts and kills, and no POST arrives twice",
         "python -m tests.campaigns.calls --callers 50",
         Lane.BUSY,
+        by_hand=ByHand("python -m tests.campaigns.calls", "5 minutes"),
     ),
     Step(
         "storage-soak",
         "Storage needs no operator",
         "python -m tests.campaigns.storage_soak --budget-mib 4 --times 50 --seed 7",
         Lane.BUSY,
+        by_hand=ByHand("python -m tests.campaigns.storage_soak", "BUDGET_MIB=8 SEED=7"),
     ),
     Step(
         "storage-recovery",
@@ -302,17 +479,15 @@ CAMPAIGNS = [
         "python -m tests.campaigns.ageing --seed 7",
         Lane.BUSY,
     ),
-    Step(
-        "growth",
-        "With ten times the data, no operation's cost grows beyond its stated limit",
-        "python -m tests.bench.growth",
-        Lane.SIMULATED,
-    ),
+    _GROWTH,
     Step(
         "soak",
         "Under lasting faults, an application loses no work and its memory stays level",
         "python -m tests.campaigns.soak --seconds 600 --seed 7",
         Lane.WAITING,
+        by_hand=ByHand(
+            "python -m tests.campaigns.soak", "30 minutes; SECONDS=600 SEED=7 SERVER=etcd", defaults={"SECONDS": "1800"}
+        ),
     ),
     Step(
         "frameworks",
@@ -320,6 +495,7 @@ CAMPAIGNS = [
         "python -m tests.campaigns.frameworks",
         Lane.WAITING,
         needs=("faketime",),
+        by_hand=ByHand(packages="-e .[servers]"),
     ),
     Step(
         "outbox",
@@ -327,6 +503,7 @@ CAMPAIGNS = [
         "python -m tests.campaigns.outbox --seconds 60 --seed 7",
         Lane.WAITING,
         needs=("go", *_DATABASES),
+        by_hand=ByHand("python -m tests.campaigns.outbox", "SECONDS=60 SEED=7"),
     ),
     Step(
         "outbox-planted",
@@ -347,6 +524,7 @@ CAMPAIGNS = [
         "python -m tests.campaigns.wagtail_site",
         Lane.BUSY,
         needs=("postgres",),
+        by_hand=ByHand(packages="wagtail"),
     ),
     Step(
         "embedded-kills",
@@ -367,39 +545,86 @@ STEPS = [
     *_QUICK_CHECKS,
     _MAIN_SUITE,
     *_OTHER_PLATFORMS,
-    *_BENCHMARKS,
+    *_README_BENCHMARKS,
     *_SLOW_SUITES,
     _JITTER,
     _NARROW_ROLES,
     _MUTATION,
-    *CAMPAIGNS,
+    *EVIDENCE,
 ]
 """The steps of a release, with the quick ones first. Each lane runs its steps in this order."""
 
-CAMPAIGN_TARGETS = (
-    "trust",
-    "chaos",
-    "network",
-    "model",
-    "mutation",
-    "jitter",
-    "sim",
-    "raft",
-    "fuzz",
-    "embedded",
-    "robustness",
-    "soak",
-    "storage-soak",
-    "ageing",
-    "calls",
-    "frameworks",
-    "outbox",
-    "wagtail",
-    "pythons",
-    "arm64",
-    "guides",
-    "kubernetes",
-    "stateful-set",
-    "compose",
-)
-"""``make campaign`` runs these through the target ``test-NAME``, which takes variables such as ``SEED``."""
+CAMPAIGNS = [
+    *EVIDENCE,
+    _JITTER,
+    _ARM64,
+    Step(
+        "trust",
+        "All campaigns in the table of docs/trust.md, which this rewrites",
+        "python -m tests.campaigns.trust",
+        needs=("root", "go", *_DATABASES),
+        by_hand=ByHand(hint='ONLY="chaos wagtail"', packages="-e .[servers,fuzz] wagtail"),
+    ),
+    Step(
+        "model",
+        "The recipes follow random scripts in virtual time",
+        "python -m tests.campaigns.engine_model",
+        by_hand=ByHand(
+            hint="SCENARIO=pubsub SEEDS=10000 SEED=0",
+            defaults={"SEEDS": "200", "JOBS": "2"},
+            templates={"SCENARIO": "{}"},
+        ),
+    ),
+    Step(
+        "mutation",
+        "The tests catch small bugs in the core modules, or in changed lines",
+        "python -m tests.campaigns.mutation",
+        by_hand=ByHand(hint="only on Linux; MUTANTS=30 SEED=7 ONLY=locks SINCE=main", templates=_POSITIONAL_ONLY),
+    ),
+    Step(
+        "embedded",
+        "An embedded store survives random kills, restores and deletions",
+        "python -m tests.campaigns.embedded",
+        by_hand=ByHand(hint="KILLS=100 EVENTS=30 SEED=7"),
+    ),
+    Step(
+        "pythons",
+        "Interrupts, shutdown and gevent work on Python 3.12 to 3.15",
+        "python -m tests.platforms 3.12",
+        needs=("micromamba",),
+        by_hand=ByHand(then=tuple(f"python -m tests.platforms {version}" for version in ("3.13", "3.14", "3.15"))),
+    ),
+    Step(
+        "guides",
+        "Every command of the guides works on containers with systemd",
+        "env GUIDES_ALL=1 python -m pytest -q tests/docs/guides",
+        needs=("root",),
+    ),
+    Step(
+        "kubernetes",
+        "A control plane of Kubernetes behaves as it does on etcd",
+        "python -m tests.compatibility.foreign.control_plane",
+        needs=("go", "micromamba"),
+        by_hand=ByHand(
+            then=(
+                "python -m tests.compatibility.foreign.build kubernetes",
+                "env TESTS_KUBERNETES=1 python -m pytest -q tests/compatibility/foreign/test_kubernetes.py",
+            )
+        ),
+    ),
+    Step(
+        "stateful-set",
+        "The guides for Kubernetes work on a real node",
+        "python -m tests.compatibility.foreign.stateful_set",
+        needs=("root", "micromamba"),
+        by_hand=ByHand(hint="only on Debian 12 with cgroup v1"),
+    ),
+    Step(
+        "compose",
+        "The Compose files of the cluster and the application work on a real Docker engine",
+        "python -m tests.compatibility.foreign.compose",
+        needs=("root", "micromamba"),
+        by_hand=ByHand(hint="only on Debian 12 with cgroup v1"),
+    ),
+]
+"""What ``make campaign`` offers."""
