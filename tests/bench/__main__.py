@@ -38,11 +38,7 @@ FURTHER_MEASUREMENTS = """
 
 further measurements, besides those of `make bench NAME=list`:
   python -m tests.bench.versions COMMIT   the server's six loads beside another version
-  python -m tests.bench.clients           the client's CPU time per call beside aetcd and grpcio
-  python -m tests.bench.outbox.release    the outbox's relay beside the last release
-  python -m tests.bench.closed_streams    the server's memory before and after 50,000 streams
   python -m tests.bench.in_flight         the server's peak memory under load
-  python -m tests.bench.websockets        watchers and memory for 2,000 WebSockets of a Tornado application
   python -m tests.bench.logins            the rate of wrong passwords that the login throttle admits
   python -m tests.recipes.ctl.console.large   the console's pages with 100,000 keys, 5,000 locks and 2,000 instances
 """

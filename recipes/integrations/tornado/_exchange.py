@@ -35,7 +35,7 @@ from recipes.discovery.routing.http_call import PROXY_CREDENTIALS_HEADER, Target
 
 def copy_request(request: HTTPRequest) -> HTTPRequest:
     """Return a shallow copy of a request."""
-    # This is a hot path, and copy.copy() takes several times as long (see tests/bench/transport.py).
+    # This is a hot path, and copy.copy() takes several times as long.
     copy = object.__new__(type(request))
     vars(copy).update(vars(request))
     return copy

@@ -67,7 +67,7 @@ def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
 
 
 class _DnsDatagrams(asyncio.DatagramProtocol):
-    """Handles the query from the event loop, then drains queued ones. Hot path: ``tests.bench.names``."""
+    """Handles the query from the event loop, then drains queued ones. This is a hot path."""
 
     def __init__(self, udp: socket.socket, respond: Respond) -> None:
         self._udp = udp

@@ -47,7 +47,7 @@ _CacheKey = tuple[bool, bytes, bytes, bytes]
 
 
 class _CachedResponse:
-    """A cached response, split so that the ID, name and record order can vary. Hot path: ``tests.bench.names``."""
+    """A cached response, split so that the ID, name and record order can vary. This is a hot path."""
 
     __slots__ = ("cuts", "header", "kind", "records", "rest")
 
