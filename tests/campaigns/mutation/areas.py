@@ -17,7 +17,7 @@ _OMITTED = (
     "ctl/process/*.py",
 )
 
-_FURTHER_TESTS = {"integrations": ("tests/recipes/fanout/", "tests/recipes/outbox/")}
+_FURTHER_TESTS = {"integrations": ("tests/recipes/fanout/", "tests/recipes/outbox/"), "embedded": ("tests/embedded/",)}
 """The tests of a package that are not in the directory with its name."""
 
 

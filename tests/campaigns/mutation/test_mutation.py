@@ -184,6 +184,21 @@ def test_every_module_has_own_tests_that_are_used_by_default():
         assert any(file.startswith(prefixes) for file in files), prefixes
 
 
+@pytest.mark.parametrize(
+    ("module", "test"),
+    [
+        ("kvserver/embedded/file_guard.py", "tests/embedded/test_file_guard.py"),
+        ("kvserver/cli.py", "tests/kvserver/test_cli.py"),
+        ("kvserver/web/jsonpb.py", "tests/kvserver/web/test_jsonpb.py"),
+        ("recipes/ctl/admin/tree.py", "tests/recipes/ctl/admin/test_cron.py"),
+    ],
+)
+def test_own_tests_include_those_written_for_the_module(module, test):
+    assert (ROOT / module).exists()
+    assert (ROOT / test).exists()
+    assert test.startswith(own_tests(module))
+
+
 @pytest.mark.processes
 def test_lines_are_recorded_for_each_passing_test_and_its_child_processes(workspace, monkeypatch):
     def recorded_lines() -> dict[str, list[int]]:
