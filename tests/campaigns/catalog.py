@@ -193,7 +193,6 @@ _PEERS = Step(
     needs=("history", "redis-server"),
     by_hand=ByHand(
         hint="6 minutes; ONLY=enqueue ROUNDS=3",
-        defaults={"ROUNDS": "5"},
         templates=_ONLY_ONE_PHRASE,
         packages=_OTHER_PRODUCTS,
     ),
