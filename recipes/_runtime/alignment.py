@@ -10,9 +10,27 @@ import difflib
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
+from typing import NamedTuple
 
 SEARCHED_ITEMS_MAX = 40
 """In a longer stretch without unique items, only items at the same position are matched."""
+
+CONTEXT_LINES = 3
+"""How many unchanged lines a hunk has before and after each change."""
+
+
+class Hunk(NamedTuple):
+    """Changes that are close to each other, with the unchanged lines around them.
+
+    Attributes:
+        old: The indexes of the hunk's lines in the old text.
+        new: The indexes of its lines in the new text.
+        changes: Its part of :func:`differences`.
+    """
+
+    old: range
+    new: range
+    changes: Sequence[tuple[range, range]]
 
 
 def differences(old: Sequence[Hashable], new: Sequence[Hashable]) -> Iterator[tuple[range, range]]:
@@ -26,6 +44,52 @@ def differences(old: Sequence[Hashable], new: Sequence[Hashable]) -> Iterator[tu
         if (old_index, new_index) != (old_next, new_next):
             yield range(old_next, old_index), range(new_next, new_index)
         old_next, new_next = old_index + 1, new_index + 1
+
+
+def hunks(old: Sequence[str], new: Sequence[str]) -> Iterator[Hunk]:
+    """Yield the differences of two lists of lines, in groups that share their context."""
+    groups: list[list[tuple[range, range]]] = []
+    previous_end = 0
+    for gone, come in differences(old, new):
+        if not groups or gone.start - previous_end > 2 * CONTEXT_LINES:
+            groups.append([])
+        groups[-1].append((gone, come))
+        previous_end = gone.stop
+    for changes in groups:
+        (first_gone, first_come), (last_gone, last_come) = changes[0], changes[-1]
+        before = min(CONTEXT_LINES, first_gone.start)
+        after = min(CONTEXT_LINES, len(old) - last_gone.stop)
+        yield Hunk(
+            range(first_gone.start - before, last_gone.stop + after),
+            range(first_come.start - before, last_come.stop + after),
+            changes,
+        )
+
+
+def unified_diff(old: Sequence[str], new: Sequence[str], old_name: str, new_name: str, end: str = "") -> Iterator[str]:
+    """Yield the lines of a unified diff. ``end`` is appended to its header lines.
+
+    >>> list(unified_diff(["a", "b"], ["a", "c"], "old", "new"))
+    ['--- old', '+++ new', '@@ -1,2 +1,2 @@', ' a', '-b', '+c']
+    """
+    for number, hunk in enumerate(hunks(old, new)):
+        if number == 0:
+            yield f"--- {old_name}{end}"
+            yield f"+++ {new_name}{end}"
+        yield f"@@ -{_line_numbers(hunk.old)} +{_line_numbers(hunk.new)} @@{end}"
+        place = hunk.old.start
+        for gone, come in hunk.changes:
+            yield from (f" {line}" for line in old[place : gone.start])
+            yield from (f"-{old[index]}" for index in gone)
+            yield from (f"+{new[index]}" for index in come)
+            place = gone.stop
+        yield from (f" {line}" for line in old[place : hunk.old.stop])
+
+
+def _line_numbers(indexes: range) -> str:
+    """Return a range as a hunk's header has it. An empty range is named by the line before it."""
+    first = indexes.start + 1 if indexes else indexes.start
+    return str(first) if len(indexes) == 1 else f"{first},{len(indexes)}"
 
 
 def common_ends(old: Sequence[Hashable], new: Sequence[Hashable]) -> tuple[int, int]:

@@ -7,14 +7,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from recipes._runtime.alignment import common_ends, differences
+from recipes._runtime.alignment import common_ends, hunks
 from recipes.ctl.console.formatting import many
 from recipes.ctl.console.values import full_text, hexadecimal
 from recipes.ctl.inventory.summaries import as_text
 
 Sign: TypeAlias = Literal["+", "-", " ", "…"]
 
-CONTEXT_LINES = 3
 LINES_MAX = 10_000
 """A longer diff ends with the number of lines that it omits."""
 
@@ -57,25 +56,21 @@ def _split(text: str) -> list[str]:
 
 def _lines(before: Sequence[str], after: Sequence[str]) -> Iterator[Line]:
     place = 0
-    has_changes = False
-    for gone, come in differences(before, after):
-        same = before[place : gone.start]
-        head = same[:CONTEXT_LINES] if has_changes else []
-        rest = same[len(head) :]
-        yield from _context(head)
-        if len(rest) > CONTEXT_LINES:
+    for hunk in hunks(before, after):
+        if hunk.old.start > place:
             yield Line("…", "")
-        yield from _context(rest[-CONTEXT_LINES:])
-        removed = [before[index] for index in gone]
-        added = [after[index] for index in come]
-        for index in range(min(len(removed), len(added))):
-            removed[index], added[index] = _changed_parts(removed[index], added[index])
-        yield from (Line("-", text) for text in removed)
-        yield from (Line("+", text) for text in added)
-        place = gone.stop
-        has_changes = True
-    if has_changes:
-        yield from _context(before[place : place + CONTEXT_LINES])
+        place = hunk.old.start
+        for gone, come in hunk.changes:
+            yield from _context(before[place : gone.start])
+            removed = [before[index] for index in gone]
+            added = [after[index] for index in come]
+            for index in range(min(len(removed), len(added))):
+                removed[index], added[index] = _changed_parts(removed[index], added[index])
+            yield from (Line("-", text) for text in removed)
+            yield from (Line("+", text) for text in added)
+            place = gone.stop
+        yield from _context(before[place : hunk.old.stop])
+        place = hunk.old.stop
 
 
 def _context(texts: Sequence[str]) -> Iterator[Line]:

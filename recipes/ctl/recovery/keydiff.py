@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterator
 from itertools import islice, takewhile
 from operator import eq
 
+from recipes._runtime.alignment import differences
 from recipes.ctl.core.gotext import quote
 
 SHOWN_BYTES = 100
 SHOWN_LINES = 20
-COMPARED_LINES = 2000
-"""Longer values would take too long to diff line by line."""
 
 
 def key_lines(key: bytes, before: bytes | None, after: bytes | None) -> Iterator[str]:
@@ -25,8 +23,7 @@ def key_lines(key: bytes, before: bytes | None, after: bytes | None) -> Iterator
         yield f"{'+' if before is None else '-'} {key_name(key)}  {_excerpt(before or after or b'')}"
         return
     yield f"~ {key_name(key)}"
-    old, new = before.split(b"\n"), after.split(b"\n")
-    lines = _changed_lines(old, new) if len(old) + len(new) <= COMPARED_LINES else _changed_lines([before], [after])
+    lines = _changed_lines(before.split(b"\n"), after.split(b"\n"))
     yield from islice(lines, SHOWN_LINES)
     if left := sum(1 for _ in lines):
         yield f"    ... and {left:,} more"
@@ -39,14 +36,13 @@ def key_name(key: bytes) -> str:
 
 
 def _changed_lines(old: list[bytes], new: list[bytes]) -> Iterator[str]:
-    for kind, start, end, new_start, new_end in difflib.SequenceMatcher(None, old, new).get_opcodes():
-        if kind != "equal":
-            gone, come = old[start:end], new[new_start:new_end]
-            same = sum(takewhile(bool, map(eq, gone[0], come[0]))) if len(gone) == len(come) == 1 else 0
-            # Skip the common start of a long line, so that the first difference is visible.
-            skipped = max(0, same - SHOWN_BYTES // 2)
-            yield from (f"    - {_excerpt(line, skipped)}" for line in gone)
-            yield from (f"    + {_excerpt(line, skipped)}" for line in come)
+    for removed, added in differences(old, new):
+        gone, come = old[removed.start : removed.stop], new[added.start : added.stop]
+        same = sum(takewhile(bool, map(eq, gone[0], come[0]))) if len(gone) == len(come) == 1 else 0
+        # Skip most of what two long lines have in common, so that their first difference is visible.
+        skipped = max(0, same - SHOWN_BYTES // 2)
+        yield from (f"    - {_excerpt(line, skipped)}" for line in gone)
+        yield from (f"    + {_excerpt(line, skipped)}" for line in come)
 
 
 def _excerpt(value: bytes, start: int = 0) -> str:

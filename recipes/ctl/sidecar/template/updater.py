@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import difflib
 import math
 import os
 from collections.abc import Collection, Mapping, Sequence
@@ -11,6 +10,7 @@ from contextlib import suppress
 
 from kvserver.system.sd_notify import notify_ready
 from kvserver.system.textfile import readable
+from recipes._runtime.alignment import unified_diff
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_INVALID_INPUT, CommandError
@@ -202,6 +202,6 @@ class FileUpdater:
             [to_text(line) for line in data.splitlines(keepends=True)]
             for data in (content_of(target.destination) or b"", content)
         )
-        for line in difflib.unified_diff(old, new, name, name):
+        for line in unified_diff(old, new, name, name, end="\n"):
             line = readable(line, keep="\n\t")
             self._invocation.write(line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n")
