@@ -54,13 +54,13 @@ def stop(invocation: Invocation) -> None:
         if not _is_locked(files.server_lock):
             if not has_store(files):
                 require_store(files.data_dir)
-            invocation.line(f"No server is running for {readable(files.data_dir)}")
+            invocation.line(f"No server is running for {files.data_dir}")
             return
         _stop(files)
         is_in_use = _is_locked(files.users_lock)
     except OSError as error:
         raise CommandError(EXIT_ERROR, str(error)) from None
-    invocation.line(f"Stopped the server for {readable(files.data_dir)}")
+    invocation.line(f"Stopped the server for {files.data_dir}")
     if is_in_use:
         invocation.eprint("Warning: clients are still running, and start the next server when they need it")
 

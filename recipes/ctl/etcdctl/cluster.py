@@ -5,7 +5,6 @@ from __future__ import annotations
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
-from kvserver.system.textfile import readable
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.printers.rows import MEMBER_HEADER, member_rows
@@ -61,7 +60,7 @@ def print_members(invocation: Invocation, response: rpc_pb2.MemberListResponse) 
 def print_waiting(invocation: Invocation, report: ReportResponse) -> None:
     """Print what the cluster is waiting for. Uses standard error, because scripts expect one line per member."""
     for reason in report.waiting:
-        invocation.eprint(f"Waiting: {readable(reason)}")
+        invocation.eprint(f"Waiting: {reason}")
 
 
 def _role(member: rpc_pb2.Member, report: ReportResponse) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.system.bounded_input import read_line
-from kvserver.system.textfile import readable
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.etcdctl.auth import call
@@ -52,7 +51,7 @@ def get(invocation: Invocation) -> None:
     if not invocation.flags.on("detail"):
         invocation.printer().user_get(name, response)
         return
-    invocation.line(f"User: {readable(name)}")
+    invocation.line(f"User: {name}")
     for role in response.roles:
         invocation.line("")
         request = rpc_pb2.AuthRoleGetRequest(role=role)
