@@ -7,7 +7,7 @@ record that they were trimmed, so nothing is reported.
 
 from __future__ import annotations
 
-from weakref import WeakKeyDictionary, ref
+from weakref import ref
 
 from kvserver.proto.rpc_pb2 import ResponseHeader
 from recipes._core.problems import ProblemReporter
@@ -142,15 +142,9 @@ async def _check(core: Core, messages: list[_LastMessage]) -> None:
             return
 
 
-_confirmed: WeakKeyDictionary[Core, ConfirmedMessages] = WeakKeyDictionary()
-
-
-def confirmed_messages(client: Client) -> ConfirmedMessages:
-    """Return the messages that a client and its namespaced views have published."""
-    core = client._core
-    try:
-        return _confirmed[core]
-    except KeyError:
-        confirmed = _confirmed.setdefault(core, ConfirmedMessages(core))
-        core.watches.on_store_replaced = confirmed.after_replacement
-        return confirmed
+def start_recording(core: Core) -> ConfirmedMessages:
+    """Give a client its record of confirmed messages, at its first publish, and return that record."""
+    # Two threads may publish their first messages concurrently, and setdefault() is atomic.
+    confirmed: ConfirmedMessages = vars(core).setdefault("confirmed_messages", ConfirmedMessages(core))
+    core.watches.on_store_replaced = confirmed.after_replacement
+    return confirmed
