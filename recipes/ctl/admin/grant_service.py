@@ -87,7 +87,7 @@ def _record(grant: Grant) -> dict[str, Json]:
     is_prefix = permission.range_end == prefix_end(permission.key)
     return {
         "access": permission.access,
-        "keys": to_text(permission.key) + (".." if is_prefix else ""),
+        "keys": to_text(permission.key) + ("*" if is_prefix else ""),
         "key": to_text(permission.key),
         "prefix": is_prefix,
         "needed_by": ", ".join(grant.reasons),

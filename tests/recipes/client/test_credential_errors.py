@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import io
 import logging
+import re
+import ssl
 from base64 import b64encode
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvserver.commands import cert
 from recipes import Client, ClientError, Service, sync
 from recipes.ctl.cli import main
 from recipes.ctl.core.transport import SocketConnection
@@ -91,6 +94,40 @@ async def test_revoked_client_is_sent_to_the_servers_log(
         assert "running there" not in message
         assert any("was revoked" in str(vars(record)) for record in caplog.records)
         assert await read_as(authority.client("new"), SECONDS_MAX) == ""
+
+
+@each_client
+def test_error_for_the_default_endpoint_names_the_variable_that_replaces_it(
+    error_of_read: Callable[[Environ], str], node: EmbeddedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A developer's own server may listen on the real default endpoint.
+    default = f"127.0.0.1:{refusing_port()}"
+    monkeypatch.setattr("recipes.client.transport.connection_pool.DEFAULT_ENDPOINT", default)
+    monkeypatch.setattr("recipes.ctl.core.transport.DEFAULT_ENDPOINT", default)
+    message = error_of_read({"KVCTL_ENDPOINTS": default, "KVCTL_COMMAND_TIMEOUT": "1s"})
+    (variable,) = set(re.findall(r"set (\w+) to your server's HOST:PORT, or to embedded:PATH", message))
+    assert error_of_read({variable: node.endpoint, "KVCTL_COMMAND_TIMEOUT": f"{SECONDS_MAX}s"}) == ""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_first_error_without_tls_settings_names_everything_that_the_client_needs(tmp_path: Path) -> None:
+    certs = tmp_path / "certs"
+    for arguments in (["init", certs], ["member", certs, "m1", "127.0.0.1"], ["client", certs, "shop"]):
+        assert cert.main([str(word) for word in arguments]) == 0
+    ca, certificate, key = (certs / "clients/shop" / name for name in ("members-ca.crt", "client.crt", "client.key"))
+    server = NodeProcess(args=[f"--cert-dir={certs / 'members/m1'}"])
+    server.context = ssl.create_default_context(cafile=ca)
+    server.context.load_cert_chain(certificate, key)
+    with server:
+        for error_of_read in (with_async_client, with_blocking_client, with_kvctl):
+            message = error_of_read({"KVCTL_ENDPOINTS": server.endpoint, "KVCTL_COMMAND_TIMEOUT": "2s"})
+            assert "use https://" in message
+            assert "'kvserver cert client' issues them" in message
+            variables = dict.fromkeys(re.findall(r"[A-Z]+CTL_[A-Z]+", message))
+            environ = dict(zip(variables, map(str, (ca, certificate, key)), strict=True))
+            environ |= {"KVCTL_ENDPOINTS": f"https://{server.endpoint}", "KVCTL_COMMAND_TIMEOUT": f"{SECONDS_MAX}s"}
+            assert error_of_read(environ) == ""
 
 
 def test_kvctl_explains_a_reset_after_the_handshake_like_a_close() -> None:

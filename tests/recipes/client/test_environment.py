@@ -98,9 +98,9 @@ def test_environment_variables_enable_tls_and_set_certificate_verification() -> 
         ({"KVCTL_DIAL_TIMEOUT": "5"}, "KVCTL_DIAL_TIMEOUT='5': expected a positive duration with a unit"),
         ({"ETCDCTL_COMMAND_TIMEOUT": "0s"}, "ETCDCTL_COMMAND_TIMEOUT='0s': expected a positive duration"),
         ({"ETCDCTL_INSECURE_TRANSPORT": "perhaps"}, "ETCDCTL_INSECURE_TRANSPORT='perhaps'"),
-        ({"ETCDCTL_USER": "ada"}, "no password for user 'ada': set ETCDCTL_PASSWORD"),
+        ({"ETCDCTL_USER": "ada"}, "no password for user 'ada': set KVCTL_PASSWORD"),
         ({"ETCDCTL_CACERT": "/none.pem"}, "there is no such file"),
-        ({"ETCDCTL_DISCOVERY_SRV": "example.com"}, "list the servers in ETCDCTL_ENDPOINTS"),
+        ({"ETCDCTL_DISCOVERY_SRV": "example.com"}, "list the servers in KVCTL_ENDPOINTS"),
     ],
 )
 def test_client_from_env_names_an_invalid_variable_in_its_error(variables: dict[str, str], text: str) -> None:

@@ -13,7 +13,7 @@ import pytest
 from kvserver.system.processes import child_options, terminate
 from recipes.ctl.cli import main
 from recipes.ctl.tree import build
-from recipes.sync import Client, Election, Queue, Registry
+from recipes.sync import Client, Election, Lock, Queue, Registry
 from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess, refusing_port
 from tests.support.waiting import until
@@ -100,6 +100,18 @@ def test_kvctl_does_not_warn_about_a_queue_that_is_named_like_a_subcommand() -> 
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
         Queue(kv, "jobs").put("order 7")
         assert not kvctl(node.endpoint, "queue", "jobs")[1]
+
+
+def test_kvctl_elections_says_that_it_may_list_locks_and_how_to_omit_them() -> None:
+    with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv, Election(kv, "leaders/shop/plan").lead():
+        assert not kvctl(node.endpoint, "elections")[1]
+        with Lock(kv, "seats/7"):
+            listing, note = kvctl(node.endpoint, "elections")
+            assert "seats/7" in listing
+            assert "may be a lock" in note
+            assert not kvctl(node.endpoint, "elections", "-w", "json")[1]
+            listing, note = kvctl(node.endpoint, *note.partition("run: kvctl ")[2].split())
+            assert ([line.split()[0] for line in listing.splitlines()[1:]], note) == (["leaders/shop/plan"], "")
 
 
 def test_kvctl_elections_suggests_the_full_name_of_a_services_election() -> None:

@@ -36,22 +36,26 @@ def dry_run(service: str, *flags: str) -> dict[str, str]:
 
 def test_service_role_grant_lets_a_subscriber_write_only_its_own_consumer_group() -> None:
     granted = dry_run("billing")
-    assert granted["topics/events/.."] == granted["services/orders/.."] == granted["config/billing"] == "read"
+    assert granted["topics/events/*"] == granted["services/orders/*"] == granted["config/billing"] == "read"
     written = [keys for keys, access in granted.items() if access != "read"]
-    assert "topics.groups/events/billing/.." in written
+    assert "topics.groups/events/billing/*" in written
     assert [keys for keys in written if "billing" not in keys] == []
 
 
 def test_service_role_grant_options_add_permissions_and_readwrite_overrides_read() -> None:
     granted = dry_run("billing", "--publish=events", "--call=billing,mail", "--read=a/", "--read=b/", "--write=b/")
-    assert granted["topics/events/.."] == granted["services/billing/.."] == granted["b/.."] == "readwrite"
-    assert granted["services/mail/.."] == granted["a/.."] == "read"
+    assert granted["topics/events/*"] == granted["services/billing/*"] == granted["b/*"] == "readwrite"
+    assert granted["services/mail/*"] == granted["a/*"] == "read"
+
+
+def test_service_role_grant_marks_a_prefix_that_ends_with_a_dot_unambiguously() -> None:
+    assert dry_run("billing", "--read=topics/seats.")["topics/seats.*"] == "read"
 
 
 def test_service_role_grant_warns_about_and_skips_a_lock_whose_name_has_no_fixed_prefix() -> None:
     out, err = kvctl(NO_CLUSTER, "role", "grant-service", "r", f"{MODULE}:unbounded", "--dry-run")
     assert out.splitlines()[1:] == [
-        "readwrite  services.processes/unbounded/problems/..  problems unbounded",
+        "readwrite  services.processes/unbounded/problems/*  problems unbounded",
         "Dry run: nothing was granted",
     ]
     assert err.startswith("warning: lock {name} is not granted")
@@ -96,7 +100,7 @@ def test_service_that_tornado_serves_may_register(tmp_path: Path, code: str, may
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[4])}
     command = [sys.executable, "-m", "recipes.ctl", "role", "grant-service", "--dry-run", "r", "shop:svc"]
     output = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True, timeout=SECONDS_MAX)
-    assert (["readwrite", "services/shop/.."] in [line.split()[:2] for line in output.splitlines()]) == may_register
+    assert (["readwrite", "services/shop/*"] in [line.split()[:2] for line in output.splitlines()]) == may_register
 
 
 def test_service_role_grant_is_idempotent_and_never_removes_permissions(cluster: GuardedCluster) -> None:  # noqa: F811
