@@ -33,6 +33,7 @@ RUN_ELSEWHERE = {
     "lock_grant: role grant-permission": "client/test_permission_advice.py",
     "backlog_limit: role grant-service": "ctl/inventory/test_topic_grants.py",
     "start_checks: role grant-recipe": "ctl/inventory/test_topic_grants.py",
+    "locks: elections": "ctl/inventory/test_commands.py",
     "undelete: undelete": "ctl/admin/test_undelete.py",
     "job_attempt: queue cancel": "ctl/admin/test_problems.py",
     "delivery: topics skip": "ctl/admin/test_problems.py",
