@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from recipes import Service
-from recipes.service.tasks import backlog_advice
+from recipes.service.declarations import tasks
 from tests.support.waiting import eventually
 
 
@@ -17,10 +17,10 @@ from tests.support.waiting import eventually
 def test_backlog_is_reported_once_if_more_slots_would_help(
     monkeypatch, caplog, backlog, has_room, busy_share, cpu_share, warnings
 ):
-    advice = backlog_advice.BacklogAdvice("shop.send")
+    advice = tasks._BacklogAdvice("shop.send")
     for second in range(30):
-        monkeypatch.setattr(backlog_advice, "now", lambda second=second: second)
-        monkeypatch.setattr(backlog_advice, "time", SimpleNamespace(process_time=lambda at=second: at * cpu_share))
+        monkeypatch.setattr(tasks, "now", lambda second=second: second)
+        monkeypatch.setattr(tasks, "time", SimpleNamespace(process_time=lambda at=second: at * cpu_share))
         policy = SimpleNamespace(busy_seconds=second * busy_share)
         advice(SimpleNamespace(backlog=backlog, process_has_room=has_room, concurrency=1, policy=policy))
     assert caplog.text.count("raise Service(task_concurrency=)") == warnings
@@ -28,8 +28,8 @@ def test_backlog_is_reported_once_if_more_slots_would_help(
 
 @pytest.mark.asyncio
 async def test_only_a_task_without_its_own_concurrency_is_reported(node, namespace, monkeypatch, caplog):
-    for name, value in (("WINDOW_SECONDS", 0), ("BUSY_SHARE_MIN", 0), ("CPU_SHARE_MAX", 1e9)):
-        monkeypatch.setattr(backlog_advice, name, value)
+    for name, value in (("BACKLOG_SECONDS", 0), ("BUSY_SHARE_MIN", 0), ("CPU_SHARE_MAX", 1e9)):
+        monkeypatch.setattr(tasks, name, value)
     svc, calls = Service("shop", endpoints=node.endpoint, namespace=namespace), []
 
     async def send(number: int) -> None:
