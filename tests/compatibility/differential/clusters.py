@@ -81,7 +81,8 @@ class ClusterSide:
                         request = pb.MoveLeaderRequest(targetID=target)
                         self._call(self.cluster[name], "Maintenance/MoveLeader", request, pb.MoveLeaderResponse)
             except grpc.RpcError:
-                pass  # an election, or a member that starts: ask again
+                # The call can fail during an election, or while a member is starting, so retry it.
+                pass
             time.sleep(PAUSE_SECONDS)
         raise AssertionError(f"{wanted} does not lead")
 
@@ -202,7 +203,9 @@ def run(sides: tuple[ClusterSide, ClusterSide], steps: Sequence[Step]) -> list[s
                 leader = step.member
                 lead()
                 continue
-            patience = SECONDS_MAX if not differences else 2.0  # one difference explains the next
+            # After the first difference, later steps probably differ as a consequence, so do not wait long for them to
+            # agree.
+            patience = SECONDS_MAX if not differences else 2.0
             deadline = time.monotonic() + patience
             while True:
                 ours, genuine = threads.map(_outcome, sides, [step, step])

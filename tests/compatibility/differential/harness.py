@@ -104,7 +104,8 @@ class Side:
         """Replace what has to differ between two servers."""
         for name, value in self.captured.items():
             if len(value) < 8:
-                continue  # a revision or the like: the same on both sides
+                # A short value, such as a revision, is the same on both servers and needs no masking.
+                continue
             text = text.replace(value, f"<{name}>")
             with contextlib.suppress(ValueError):
                 text = text.replace(str(int(value, 16)), f"<{name}>")
@@ -128,7 +129,7 @@ _MASKS = [
         (r"(raft_term: )\d+", r"\1<term>"),
         (rf"{_SIZE}, {_SIZE}, \d+%, ({_SIZE}, \w+, \w+), \d+, \d+, \d+, ", r"<size>, <size>, <share>, \1, <raft>, "),
         (r"(?<=[ /])0xc[0-9a-f]{9}", "<pointer>"),
-        # What ours says besides, for clients written for the gateway of etcd 3.5.
+        # Remove the extra error fields that kvserver adds for clients that were written for the gateway of etcd 3.5.
         (r'"error":"(?:[^"\\]|\\.)*",(?="code":)', ""),
         (r',"grpc_code":\d+,"http_code":\d+,"http_status":"[^"]*"', ""),
     )
@@ -265,7 +266,8 @@ def ctl(
         if normalise is not None:
             stdout = normalise(stdout)
         stderr = "\n".join(masked_log_line(line) for line in text_of(done.stderr).splitlines())
-        if stderr.startswith("panic: "):  # a fault of etcdctl itself; the stack holds addresses
+        if stderr.startswith("panic: "):
+            # etcdctl itself crashed. Keep only the first line, because the stack trace contains memory addresses.
             stderr = stderr.partition("\n")[0]
         outcome = {"exit code": str(done.returncode), "stdout": stdout, "stderr": stderr}
         return {part: hide_in(value, hide) for part, value in outcome.items()}
@@ -503,7 +505,8 @@ def _run_steps(side: Side, scenario: Scenario) -> dict[str, Outcome]:
         for step in scenario.steps:
             try:
                 outcomes[step.name] = step.run(side)
-            except Exception as error:  # names its side, so that it never compares equal
+            except Exception as error:
+                # The outcome includes the server's name, so that failures on both servers never compare equal.
                 outcomes[step.name] = {"failed": f"on {side.name}: {error!r}"}
     finally:
         side.settle()

@@ -138,7 +138,8 @@ GATEWAY = Scenario(
 def _once(client: Etcd3Client) -> Any:
     import threading
 
-    start_revision = 1 + int(client.status()["header"]["revision"])  # the put may overtake the watch
+    # Watch from an explicit revision, because the put may happen before the watch is created.
+    start_revision = 1 + int(client.status()["header"]["revision"])
     timer = threading.Timer(0.2, lambda: client.put("once", "1"))
     timer.start()
     try:

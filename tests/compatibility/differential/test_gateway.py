@@ -100,7 +100,8 @@ def request(method: str, path: str, *args: str, hide: tuple[str, ...] = ()) -> S
 
     def run(side: Side) -> Outcome:
         status, content_type, body = curl(side, "-X", method, side.server.client_url + path, *args)
-        content_type = content_type.removesuffix("; escaping=underscores")  # of 3.7's metrics; no name needs it
+        # etcd 3.7 adds this parameter to its metrics page. It is ignored, because no metric name needs escaping.
+        content_type = content_type.removesuffix("; escaping=underscores")
         return {"status": status, "content type": content_type, "body": hide_in(body, hide)}
 
     return Step(f"{method} {path} {' '.join(args)}".strip(), run)
@@ -226,7 +227,8 @@ REST = Scenario(
                 "POST",
                 "/v3/watch",
                 *("-H", "Grpc-Timeout: 1500m", "-d", '{"create_request":{"key":"YQ=="}}'),
-                hide=(r'(?<="code":4,"message":)"[^"]*"',),  # whose word is first, etcd's or its gateway's, is a race
+                # Hide the error message, because it depends on whether etcd or its gateway notices the timeout first.
+                hide=(r'(?<="code":4,"message":)"[^"]*"',),
             ),
         ),
         post("/v3/cluster/member/list", {}),
@@ -297,14 +299,14 @@ REST = Scenario(
                 )
             ),
             request("POST", "/livez"),
-            # By default, only etcd lets every origin read its responses.
+            # Hide the CORS headers, because by default etcd allows every origin and kvserver does not.
             request("HEAD", "/readyz", "-I", hide=(r"Date: .*", r"(?<=Allowed\r\n)(Access-Control-.*\n)*")),
             request("POST", "/readyz/non_learner"),
         ),
     ],
 )
 
-# The counters of bytes are left out, because ours also count the pings on the harness's own gRPC connection.
+# The byte counters are left out, because kvserver also counts the pings on the harness's own gRPC connection.
 CALL_METRICS = re.compile(
     r"^((?:grpc_server_\w+|etcd_server_client_requests|etcd_mvcc_range)_total\S*) (\S+)$",
     re.MULTILINE,
@@ -333,7 +335,8 @@ METRICS = Scenario(
         counted(post("/v3/kv/put", {"key": A, "value": B})),
         counted(post("/v3/kv/put", "not JSON")),
         counted(post("/v3/kv/range", {"key": A})),
-        # etcd counts an error as a sent message, the end of a stream as a received one, and an election's own reads.
+        # Some counters are excluded below, because etcd counts an error as a sent message, the end of a stream as a
+        # received message, and the internal reads of an election as range requests.
         counted(post("/v3/kv/put", {"value": B}), "grpc_server_msg_sent"),
         counted(post("/v3/lease/keepalive", '{"ID":1}{"ID":2}'), "grpc_server_msg_received"),
         counted(post("/v3/election/leader", {"name": A}), "grpc_server_msg_sent", "etcd_mvcc_range"),

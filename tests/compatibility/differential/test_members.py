@@ -149,7 +149,8 @@ LEARNER: list[Step] = [
     join("m4"),
     *ask("member list"),
     *ask("endpoint status --cluster"),
-    Ctl("get k --command-timeout=30s", "{c4}"),  # refused 100 times, which may take long
+    # The learner rejects this read, and etcdctl retries it 100 times, so the timeout is long.
+    Ctl("get k --command-timeout=30s", "{c4}"),
     Ctl("get k --consistency=s", "{c4}"),
     refused("put k 4", "{c4}"),
     refused("move-leader {m4}"),

@@ -355,7 +355,8 @@ def test_every_rpc_has_an_authorization_policy() -> None:
         (way, rpc)
         for rpc in sorted({name for name, _, _ in REQUESTS})
         for way in ("grpc", "gateway")
-        if (way, rpc) != ("gateway", "KV/RangeStream")  # the gateway has no path for it
+        # The gateway has no route for `RangeStream`.
+        if (way, rpc) != ("gateway", "KV/RangeStream")
     ],
 )
 def test_permission_matrix_matches_genuine_etcd(pair, plain_pair, way: str, rpc: str) -> None:
@@ -367,7 +368,8 @@ def test_permission_matrix_matches_genuine_etcd(pair, plain_pair, way: str, rpc:
             f"{rpc}, {label}, {identity}": getattr(callers[identity], way)(rpc, request)
             for identity in IDENTITIES
             if way == "grpc" or identity not in CERTIFICATES
-            if rpc != "Auth/Authenticate" or identity in ("nobody", "unknown token")  # who guesses has to wait
+            # Try logins with only two identities, because kvserver delays logins after repeated wrong passwords.
+            if rpc != "Auth/Authenticate" or identity in ("nobody", "unknown token")
             for name, label, request in REQUESTS
             if name == rpc and (rpc, label, identity) not in EFFECTIVE
         }

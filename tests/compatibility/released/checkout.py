@@ -23,10 +23,10 @@ ROOT = Path(__file__).resolve().parents[3]
 # The commit of each release.
 V0_1 = "7c9e6f3"
 V0_2 = "0abf4b2"
-V0_3 = "16f5236"  # reports its version as 0.2.0
+V0_3 = "16f5236"  # This commit reports its version as 0.2.0.
 V0_4 = "5775b6d"
 V0_5 = "45238b2"
-V0_6 = "cbe93b8"  # reports its version as 0.7.0.dev0
+V0_6 = "cbe93b8"  # This commit reports its version as 0.7.0.dev0.
 V0_7 = "427f012"
 V0_8 = "7b24841e"
 V0_9 = "11aeecef"
@@ -70,7 +70,8 @@ def checkout(commit: str, *packages: str) -> Path:
         try:
             whole.rename(directory)
         except OSError:
-            if not directory.exists():  # otherwise another test was quicker
+            # If the directory exists, a concurrent test has extracted the same release first, which is not an error.
+            if not directory.exists():
                 raise
     return directory
 

@@ -80,7 +80,8 @@ def test_consumer_group_rebalances_shards_across_members_of_both_releases(is_fir
         for packages in releases * 2:
             fleet.append(stack.enter_context(instance(packages, node.endpoint)))
             check_balanced(kv, len(fleet))
-        while len(fleet) > 1:  # the oldest is the assignor, so the role alternates between the releases
+        # The oldest instance is the assignor. Stopping it each time makes that role alternate between the releases.
+        while len(fleet) > 1:
             leaving = fleet.pop(0)
             leaving.communicate(timeout=60)
             assert leaving.returncode == 0

@@ -101,7 +101,8 @@ def test_released_shop_of_five_service_processes_prints_its_documented_output() 
     examples = checkout(LATEST, "examples")
     done = subprocess.run(
         [sys.executable, "-m", "examples.shop"],
-        cwd=examples,  # its child processes import from there too
+        # Set the working directory, so that the example's child processes also import the released examples.
+        cwd=examples,
         env={**os.environ, "PYTHONPATH": os.pathsep.join((str(examples), str(ROOT)))},
         capture_output=True,
         text=True,

@@ -110,7 +110,9 @@ class Judge:
             assert json.loads(event.value)["tries"] <= self._claimed[item]
         elif kind in ("ready", "delayed") and not event.is_put:
             self._removed_at[item] = event.revision
-        elif kind == "tries" and self._removed_at.get(item) == event.revision:  # otherwise a buffer was released
+        elif kind == "tries" and self._removed_at.get(item) == event.revision:
+            # The item was removed together with its `tries` key, so it is finished. If only that key is deleted, a
+            # worker has merely released a prefetched item.
             assert item in self._handled, "acknowledged by its last consumer, after the work"
             self.finished[item] += 1
 
@@ -120,7 +122,7 @@ async def test_queue_workers_of_mixed_releases_finish_each_item_once(program: st
     judge = Judge()
     releases = cycle([checkout(commit) if commit else ROOT for commit in COMMITS])
     flags = ["--unsafe-no-fsync"]
-    # Not on etcd 3.5.1, which panics when a worker is killed during a txn of reads.
+    # Use the newest etcd, because 3.5.1 panics when a worker is killed during a read-only txn.
     server = GenuineEtcd(release=newest(), args=flags) if program == "etcd" else NodeProcess(args=flags)
     with server, ExitStack() as stack:
         async with (
@@ -148,7 +150,8 @@ async def test_queue_workers_of_mixed_releases_finish_each_item_once(program: st
             judge.handlers.clear()
             while len(judge.finished) < len(ids):
                 judge.see(await events.next())
-            while not judge.handlers >= paused:  # they take part again
+            # Add items until every worker that was paused has handled one again.
+            while not judge.handlers >= paused:
                 ids += await queue.put_many(["more"] * 30)
                 while len(judge.finished) < len(ids):
                     judge.see(await events.next())

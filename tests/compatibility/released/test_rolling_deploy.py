@@ -178,7 +178,8 @@ def test_rolling_deploy_loses_no_work_and_repeats_no_cron_run(
         deploy.wait_until_all_work(leader="old-async")
         deploy.start("new-blocking")
         deploy.wait_until_all_work(leader="old-async")
-        deploy.start("old-blocking")  # an old instance that restarts during the deploy
+        # Simulate an instance of the old release that restarts during the deploy.
+        deploy.start("old-blocking")
         deploy.stop("old-async")
         deploy.wait_until_all_work(leader="new-blocking")
         deploy.start("new-async")

@@ -53,7 +53,8 @@ async def test_service_works_with_its_role_of_0_8_0(tmp_path: Path, monkeypatch:
         monkeypatch.setenv("KVCTL_USER", "shop:secret")
         shop = runpy.run_path(str(tmp_path / "shop.py"))
         async with shop["svc"] as svc:
-            # A member reads the others' kinds before it ignores a message.
+            # Before a member of a consumer group ignores a message of an unknown kind, it reads which kinds the other
+            # members handle. The old role must permit that read.
             for kind in ("unknown", "placed"):
                 await svc.publish("orders", {"kind": kind}, key="order")
             await eventually(lambda: shop["handled"] == ["placed"])

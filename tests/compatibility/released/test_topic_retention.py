@@ -55,7 +55,7 @@ def test_old_and_current_publishers_share_buckets_and_the_size_index() -> None:
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
         topic = Topic(kv, "orders", keep_seconds=600_000, keep_bytes=15)
         topic.publish_many(["new", "new"])
-        # The old subscriber does not take the batch counter for an expiry.
+        # The old release's subscriber must not mistake the batch counter for a sign that messages have expired.
         assert run_old_publisher(LATEST, node.endpoint, 15) == "Message"
         for _ in range(3):
             topic.publish("new")
@@ -73,6 +73,7 @@ def test_old_publisher_and_subscriber_work_on_a_full_topic(monkeypatch: pytest.M
         with pytest.raises(TopicFullError):
             for number in range(2 * CAPACITY):
                 topic.publish(payload(number))
-        # The old subscriber does not take the keys of a full topic for an expiry.
+        # The old release's subscriber must not mistake the keys that mark a full topic for a sign that messages have
+        # expired.
         assert run_old_publisher(LATEST, node.endpoint) == "Message"
         assert len(topic.messages()) == number + 3

@@ -16,7 +16,8 @@ class ShopTrial:
 
     def __init__(self, host: Host) -> None:
         self._host = host
-        self._orders = {"7"}  # the guide places this one
+        # The commands in the guide have already placed order 7.
+        self._orders = {"7"}
 
     def steps(self) -> Steps:
         """Return the steps by title."""

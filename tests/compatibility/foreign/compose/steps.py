@@ -61,7 +61,7 @@ class ComposeTrial:
 
     def _recreate(self) -> str:
         before = self._voters()
-        # Started one by one from the last, they get other addresses.
+        # Start the containers one by one in reverse order, so that they get different IP addresses than before.
         starts = "; ".join(f"{COMPOSE} up --detach {name}" for name in reversed(PORTS))
         self._run(f"{COMPOSE} down; {starts}; {COMPOSE} up --wait")
         assert self._voters() == before

@@ -46,7 +46,8 @@ class Programs:
         shutil.rmtree(self.folder, ignore_errors=True)
         install_from_conda(self.folder, *self.from_conda)
         with tempfile.TemporaryDirectory() as folder:
-            os.chmod(folder, 0o777)  # apt downloads as a user of its own
+            # apt downloads as its own unprivileged user, which needs write access to the folder.
+            os.chmod(folder, 0o777)
             subprocess.run(["apt-get", "download", "-qq", *RUNTIME, *self.from_debian], cwd=folder, check=True)
             for package in Path(folder).iterdir():
                 subprocess.run(["dpkg", "-x", package, self.debian], check=True)

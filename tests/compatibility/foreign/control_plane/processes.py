@@ -78,7 +78,8 @@ class ControlPlane:
             f"--etcd-keyfile={self._client.key}",
             "--bind-address=127.0.0.1",
             "--advertise-address=127.0.0.1",
-            "--endpoint-reconciler-type=none",  # it refuses a loopback address
+            # Disable the endpoint reconciler, because it rejects a loopback address.
+            "--endpoint-reconciler-type=none",
             f"--secure-port={self._port}",
             f"--tls-cert-file={self._server.cert}",
             f"--tls-private-key-file={self._server.key}",
@@ -87,7 +88,8 @@ class ControlPlane:
             f"--service-account-key-file={self._server.cert}",
             f"--service-account-signing-key-file={self._server.key}",
             "--service-cluster-ip-range=10.96.0.0/24",
-            "--watch-cache-sizes=configmaps#0",  # so the pages of the long list come from the store
+            # Disable the watch cache for ConfigMaps, so that the pages of a long list are read from the store.
+            "--watch-cache-sizes=configmaps#0",
         )
         self.wait_for("the API server", self.api.is_ready)
         access = f"--kubeconfig={self._write_kubeconfig()}"
@@ -113,7 +115,8 @@ class ControlPlane:
         return path
 
     def _spawn(self, program: Path, *flags: str) -> None:
-        # Without the caller's environment and home, which may name a real cluster.
+        # Do not pass on the caller's environment and home directory, because they may point to a real Kubernetes
+        # cluster.
         with (self.folder / f"{program.name}.log").open("ab") as log:
             self._running[program.name] = subprocess.Popen(
                 [program, *flags], stdout=log, stderr=log, cwd=self.folder, env={"HOME": str(self.folder)}

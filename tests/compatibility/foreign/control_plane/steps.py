@@ -88,7 +88,8 @@ class KubernetesTrial:
         return self._rolled_out("shop", self._pods, "web:2")
 
     def _kill_leader(self) -> str:
-        # No new pod counts as available for now, so the rollout cannot end before the kill, however late that is.
+        # The large `minReadySeconds` keeps new pods from counting as available, so the rollout cannot finish before the
+        # leader is killed.
         self._api.call(
             "PATCH",
             WEB,
@@ -143,7 +144,8 @@ class KubernetesTrial:
         def agree() -> bool:
             rows = json.loads(self._plane.etcdctl("endpoint", "hashkv", "-w", "json", f"--rev={revision}"))
             if len({row["HashKV"].get("compact_revision") for row in rows}) > 1:
-                return False  # a compaction came between
+                # A compaction ran between the members' responses, so their hashes are not comparable.
+                return False
             assert len({row["HashKV"]["hash"] for row in rows}) == 1, rows
             return True
 
@@ -151,7 +153,8 @@ class KubernetesTrial:
         for member in self._plane.members:
             assert member.is_running, member.log_tail()
             assert "Traceback" not in member.log_path.read_text(), member.log_path
-            self._plane.etcdctl("get", "none", member=member)  # answered once it has that revision
+            # This linearizable read returns only after the member has applied `revision`.
+            self._plane.etcdctl("get", "none", member=member)
         self._plane.wait_for("hashes that can be compared", agree)
         return "the same hash of keys and history"
 

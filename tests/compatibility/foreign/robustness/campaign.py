@@ -51,7 +51,8 @@ class RobustnessRun:
             shutil.rmtree(folder)
         folder.mkdir()
         with (folder / "run.log").open("wb") as log:
-            # In a session of its own, Ctrl-C does not reach it before the campaign knows that it is no failure.
+            # Start the run in its own session, so that Ctrl-C reaches only the campaign. Otherwise, the campaign could
+            # mistake an interrupted run for a failure.
             self.process = subprocess.Popen(
                 [*command, f"-folder={folder}", f"-number={number}", "-test.v", "-test.timeout=10m"],
                 stdout=log,
@@ -138,7 +139,8 @@ class RobustnessCampaign:
                     uncounted = 0 if result.verdict == "clean" else uncounted + 1
                     yield result
         finally:
+            # Signal all runs before waiting for any, so that a second Ctrl-C does not leave some of them running.
             for run in running:
-                run.process.terminate()  # all at once, before a second Ctrl-C can come between
+                run.process.terminate()
             for run in running:
                 run.discard()

@@ -35,7 +35,8 @@ def history_of(logs: Iterable[Iterable[tuple[int, bytes]]]) -> list[Entry]:
     Raises:
         ValueError: the logs contradict each other, or none has an entry that counts.
     """
-    links: dict[tuple[int, int], tuple[Entry, int]] = {}  # by term and index: the entry, the term of the one before
+    # This maps (term, index) to the entry and the term of the preceding entry.
+    links: dict[tuple[int, int], tuple[Entry, int]] = {}
     for records in logs:
         terms = {0: 0}
         for kind, payload in records:

@@ -25,7 +25,8 @@ _deliver = WatchCall.deliver
 
 
 def _deliver_most(call: WatchCall, watch_ids: Sequence[int], revision: int, events: list[bytes]) -> bool:
-    # The run waits for the event of its last write; it is the checker that shall notice, not that wait.
+    # Never drop the event of the last write, because the run waits for it. The bug must be caught by the checker, and
+    # not by a timeout of that wait.
     is_lost = revision % 50 == 0 and not any(b"last-write" in event for event in events)
     return is_lost or _deliver(call, watch_ids, revision, events)
 

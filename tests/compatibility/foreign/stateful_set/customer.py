@@ -14,7 +14,7 @@ http = svc.httpx(services=["shop"])
 
 async def main() -> None:
     cart = {"customer": "ada", "item": "book"}
-    # Discovery resolves the first name. The second is a Kubernetes Service, which picks a pod for each connection.
+    # Service discovery resolves `shop`. `shop-web` is a Kubernetes Service, which picks a pod for each connection.
     routes = itertools.cycle([("shop", "keep-alive"), ("shop-web:8000", "close")])
     async with svc:
         for order, (host, connection) in enumerate(routes):

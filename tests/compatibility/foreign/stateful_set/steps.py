@@ -60,7 +60,7 @@ class StatefulSetTrial:
             }
             self._create("PersistentVolume", path.name, spec)
         (folder / "examples/deploy").mkdir(parents=True)
-        # Five pods have to fit on two cores.
+        # Lower the CPU requests, so that five pods fit on a machine with two cores.
         (folder / "examples/deploy/kubernetes.yaml").write_text(MANIFEST.replace("cpu: 500m", "cpu: 100m"))
         self.follow("run-on-kubernetes#deploy-the-statefulset")
         writer = {
