@@ -27,7 +27,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 COMMAND = [sys.executable, "-m", "kvserver"]
 CLEAN = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "KVSERVER_"))}
-CLEAN["KVSERVER_LISTEN_PEER_URLS"] = "http://127.0.0.1:0"  # the default port may be somebody else's
+# Use any free port, because another process may be listening on the default peer port.
+CLEAN["KVSERVER_LISTEN_PEER_URLS"] = "http://127.0.0.1:0"
 
 
 def run(*argv: str, cwd: Path | None = None, **environ: str) -> subprocess.CompletedProcess[str]:

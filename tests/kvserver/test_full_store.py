@@ -67,7 +67,8 @@ async def test_a_burst_of_large_writes_stays_below_the_quota(tmp_path: Path, pol
         assert len(stored) == 12 - len(refused) == 4
         with pytest.raises(ClientError, match=FULL):
             await kv.txn(then=[Put("another", value)])
-        assert (await kv.txn(then=[Delete("k", prefix=True)])).succeeded  # what makes room is never refused
+        # A full store never rejects a request that frees space.
+        assert (await kv.txn(then=[Delete("k", prefix=True)])).succeeded
 
 
 @pytest.mark.slow
@@ -99,7 +100,8 @@ async def test_locks_and_elections_still_work_after_a_runaway_producer_fills_the
             "expiring topic": lambda: expiring.publish("x" * 1000),
             "plain keys": lambda: kv.put(os.urandom(8), "x" * 1000),
         }[producer]
-        async with Semaphore(kv, "permits", 2):  # its first use stores its size permanently
+        # Use the semaphore once before the store is full, because its first use stores its size permanently.
+        async with Semaphore(kv, "permits", 2):
             pass
         assert await run_away(produce) > 300
         await run_away(lambda: kv.put(os.urandom(8), ""))

@@ -87,7 +87,8 @@ def test_frozen_uploads_that_fill_the_buffer_give_it_up_together() -> None:
     assert healthy.is_held_back
     requests.timer.advance(limits.REQUEST_STALL_SECONDS + limits.REQUEST_TICK_SECONDS)
     assert not healthy.is_held_back
-    requests.budget.update(frozen[0], MB, MB)  # it may still finish
+    # A stalled upload has given up its buffer space, but may still finish.
+    requests.budget.update(frozen[0], MB, MB)
     requests.budget.submit(frozen[0])
     assert not requests.rejected
 

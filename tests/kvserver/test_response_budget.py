@@ -53,7 +53,8 @@ def test_response_memory_limiter_admits_waiting_responses_in_fifo_order() -> Non
     scene.timer.advance(1)
     assert not Charge(scene.budget).try_grow(MIB)
     holder.release()
-    assert scene.events == []  # not from inside the release
+    # The waiter is admitted later by the timer, and not synchronously inside `release`.
+    assert scene.events == []
     scene.timer.advance(0)
     assert scene.events == ["first admitted"]
     first.release()

@@ -197,7 +197,7 @@ class FakeNode:
             raise AttributeError(name)
         return lambda *args: self._answer(args[-1])
 
-    # what tests do with it
+    # The methods below are helpers for tests.
 
     def write(self, key: bytes, value: bytes = b"") -> None:
         """Put a key and announce it."""

@@ -64,8 +64,10 @@ ALL_CALLS: list[Call] = [
     ("kv/range", "/etcdserverpb.KV/Range", pb.RangeRequest(key=b"name/", range_end=b"name0")),
 ]
 ENDINGS = [
-    *("end", "cancel", "disconnect", "reset", "abandoned", "partial", "malformed"),  # by the client
-    *("timeout", "rejected", "denied", "revoked", "evicted"),  # by the server
+    # The client ends the call in these ways.
+    *("end", "cancel", "disconnect", "reset", "abandoned", "partial", "malformed"),
+    # The server ends the call in these ways.
+    *("timeout", "rejected", "denied", "revoked", "evicted"),
 ]
 CALL_CLASSES = (StreamCall, WatchStream, Exchange, InboundStream)
 TRANSPORTS = [Grpc, Http1, Http2, pytest.param(WebSocket, marks=needs_websockets)]
@@ -133,7 +135,8 @@ class Member:
 
     async def garbage(self) -> set[str]:
         """Wait until the server has let go of all new calls and connections, and return the garbage."""
-        await self.call("KV/Put", pb.PutRequest(key=b"name/late"))  # a late event must not reach a closed stream
+        # An event that happens after a stream has closed must not reach that stream.
+        await self.call("KV/Put", pb.PutRequest(key=b"name/late"))
         found = await garbage_left_by(*CALL_CLASSES, ServerConnection, IOStream, TlsConnection)
         grpc = self.server._web._grpc_server
         await eventually(lambda: grpc.budget.used_bytes == grpc.requests.used_bytes == 0)
@@ -175,13 +178,15 @@ async def make_and_end_call(member: Member, transport: Http1, call: Call, ending
         headers["authorization"] = "expired.7" if ending == "denied" else member.token
     if ending == "timeout":
         headers["grpc-timeout"] = "1n"
-    elif ending == "rejected":  # as soon as the call starts, because this value is not UTF-8
+    elif ending == "rejected":
+        # The server rejects the call as soon as it starts, because this header value is not UTF-8.
         headers["client-api-version"] = headers["grpc-metadata-client-api-version"] = "\xff"
     head = transport.head(route, method, headers)
     message = transport.encode(request)
     found = set()
     with await member.connect(member.tls) as client:
-        if ending == "abandoned":  # before the server has read anything
+        if ending == "abandoned":
+            # The client closes the connection before the server has read anything.
             client.sendall(head + transport.data(message) + transport.end)
             client.close()
             await member.send(client, b"")
@@ -193,7 +198,8 @@ async def make_and_end_call(member: Member, transport: Http1, call: Call, ending
             await member.send(client, transport.end)
         if ending == "cancel":
             await member.send(client, transport.cancel)
-            if isinstance(transport, Http2):  # the connection stays open, and must not keep the stream
+            if isinstance(transport, Http2):
+                # An HTTP/2 connection stays open after a cancellation, and must not keep a reference to the stream.
                 found = await garbage_left_by(*CALL_CLASSES)
         elif ending == "partial":
             await member.send(client, transport.data(message[:-1]))

@@ -73,7 +73,8 @@ def test_jwt_with_invalid_claims_or_signature_is_rejected(tmp_path: Path) -> Non
         wrong = {name: value for name, value in {**claims, **changed}.items() if value is not None}
         assert tokens.read(jwt.encode(wrong, key, "RS256").encode()) is None, changed
     assert tokens.read(jwt.encode({**claims, "exp": int(time.time()) - 5}, key, "RS256").encode()) is None
-    # Neither without a signature, nor by another algorithm, nor with the public key as if it were a secret.
+    # A token is rejected if it is unsigned, signed with another algorithm, or signed with the public key as an HMAC
+    # secret.
     assert tokens.read(jwt.encode(claims, None, "none").encode()) is None  # type: ignore[arg-type]
     assert tokens.read(jwt.encode(claims, key, "RS512").encode()) is None
     header = jwt.utils.base64url_encode(b'{"alg":"HS256","typ":"JWT"}')

@@ -92,7 +92,7 @@ async def test_backoff_applies_only_to_its_address_and_user() -> None:
 async def test_login_without_a_turn_gets_the_same_response_whatever_its_password(password: str) -> None:
     member = await throttled_member()
     began = elapsed()
-    # The last login is a correct client's, and an identical guess must not share its success.
+    # The last login comes from a legitimate client. An earlier guess of the same password must not share its success.
     logins = [asyncio.create_task(member.log_in(one)) for one in (password, "another guess", "right")]
     assert await logins[0] is None
     assert elapsed() - began == pytest.approx(PAUSE + BCRYPT_SECONDS)

@@ -33,7 +33,7 @@ def test_password_check_accepts_etcd_style_bcrypt_hashes() -> None:
 
     async def main() -> None:
         assert await Passwords(10).matches("x" * 72, hashed, user="ann", client="here")
-        # Bytes beyond the 72nd count for nobody, in etcd neither.
+        # As in etcd, bcrypt ignores everything after the first 72 bytes of a password.
         assert await Passwords(10).matches("x" * 80, hashed, user="ann", client="here")
 
     asyncio.run(main())

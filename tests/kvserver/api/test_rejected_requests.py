@@ -32,7 +32,7 @@ RANGE = pb.RangeRequest(key=LARGE, revision=FUTURE_REVISION)
 MALFORMED = b"\x0a\xff\xff\x7f" + LARGE
 MANY_PUTS = [{"request_put": {"key": b"%d" % n, "value": LARGE[:5000], "lease": UNKNOWN_LEASE}} for n in range(120)]
 
-# Each of these is rejected even for root. The other callers are mostly rejected earlier.
+# The server rejects each of these requests even from root. Most requests of other users fail an earlier check.
 REQUESTS = {
     "unknown lease": ("KV/Put", PUT),
     "empty key": ("KV/Put", pb.PutRequest(value=LARGE)),

@@ -223,7 +223,8 @@ async def _until_stalled(node: Node) -> None:
     seen: list[int] = []
 
     async def is_stalled() -> bool:
-        await node.kv.maintenance.hash_kv(f"127.0.0.1:{node.port}")  # lets queued jobs run
+        # This round trip gives the server time to run its queued jobs.
+        await node.kv.maintenance.hash_kv(f"127.0.0.1:{node.port}")
         seen.append(node.budget.used_bytes)
         return seen[-1] > MIB and seen[-5:] == [seen[-1]] * 5
 

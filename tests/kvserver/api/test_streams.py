@@ -36,7 +36,8 @@ def test_each_keepalive_gets_one_response() -> None:
     ("rest", "answer"),
     [
         (b"", b"renewed 5"),
-        (b"\x08\x07", b"renewed 7"),  # the id again: the last one counts
+        # This repeats the lease id field. In protobuf, the last occurrence of a field wins.
+        (b"\x08\x07", b"renewed 7"),
         (b"\x7a\x10of later clients", b"the general way"),
     ],
 )

@@ -125,7 +125,7 @@ def test_grant_to_another_role_keeps_the_cached_permissions_of_a_user():
     ],
 )
 def test_lost_access_applies_to_keys_that_are_already_attached(take_access):
-    # The newest key, which every check covers, is below the prefix "c/".
+    # Every permission check of a lease includes its newest key, which here has the prefix "c/".
     shop = Shop(1000)
     assert shop.renew() is None
     take_access(shop.store)

@@ -55,7 +55,7 @@ OTHER_CALLS_OF_ROOT = [
     *rpcs("Auth", "RoleAdd RoleDelete RoleGrantPermission RoleRevokePermission"),
 ]
 
-# These are checked again before their response is sent.
+# The server checks the permission for these calls a second time, before it sends the response.
 RECHECKED_CALLS = [
     *((name, None, USERS) for name in READS_OF_USERS),
     *((name, None, ROOT) for name in READS_OF_ROOT),

@@ -26,7 +26,7 @@ def holds(span: tuple[bytes, bytes], key: bytes) -> bool:
 def test_granted_key_ranges_permit_a_range_only_if_they_include_all_of_its_keys(
     granted: list[tuple[bytes, bytes]], asked: tuple[bytes, bytes]
 ) -> None:
-    # Membership of the union changes only where a range begins or ends.
+    # Only the keys at the boundaries of the ranges need checking, because coverage cannot change between them.
     places = {asked[0], b"d"}
     for start, end in granted:
         places |= {start, start + b"\0", end or start + b"\0"}
@@ -53,7 +53,7 @@ def test_granted_key_ranges_permit_a_range_only_if_they_include_all_of_its_keys(
         ([(b"m", EVERY_KEY)], (b"\0", EVERY_KEY), False),
         ([(b"a", b"c"), (b"c", b"e")], (b"a", b"e"), True),
         ([(b"a", b"c"), (b"d", b"e")], (b"a", b"e"), False),
-        # Ranges that end before they begin: etcd asks for all between.
+        # If a requested range is inverted, etcd requires permission for all keys between its end and its start.
         ([(b"a", b"z")], (b"m", b"c"), True),
         ([(b"d", b"z")], (b"m", b"c"), False),
         ([(b"c", b"z")], (b"m", b"c"), False),

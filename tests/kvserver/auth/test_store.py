@@ -44,7 +44,8 @@ def refused(action: Callable[[], object]) -> type[KvError] | None:
 def test_auth_revision_rises_with_every_change_except_enabling_auth() -> None:
     store = new_store()
     assert store.revision == 8
-    store.grant_role("ann", "app")  # has it
+    # The user already has this role, so the grant is not a change.
+    store.grant_role("ann", "app")
     assert store.revision == 8
     store.enable()
     store.enable()

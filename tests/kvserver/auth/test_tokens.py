@@ -26,7 +26,8 @@ def test_auth_token_use_is_reported_to_other_members_at_most_every_third_of_the_
     tokens.add(A, "ann", 100)
     tokens.add(B, "bob", 100)
     assert tokens.use(A, 105)
-    assert tokens.take_unreported(110, 10) == []  # everybody knows of the login
+    # All members know of the login, so a use shortly after it needs no report.
+    assert tokens.take_unreported(110, 10) == []
     assert tokens.use(A, 111)
     assert tokens.take_unreported(111, 10) == []
     assert tokens.use(B, 111.5)

@@ -60,22 +60,23 @@ async def test_client_caches_and_consumer_groups_resume_after_the_cluster_is_res
             with NodeProcess(args=[f"--initial-snapshot={snapshot}"]) as new:
                 proxy.redirect(new.endpoint)
                 async with Client(new.endpoint, timeout=30) as after:
-                    # What was acquired after the backup is lost, and the next one gets a higher token.
+                    # A lock that was acquired after the backup is lost, and its next holder gets a higher fencing
+                    # token.
                     await asyncio.wait_for(late_held.lost.wait(), SECONDS)
                     async with Lock(after, "late") as next_held:
                         assert next_held.fencing_token > late_held.fencing_token > kept_token
-                    # What was held at the backup is lost too, but stays taken until its lease has expired.
+                    # A lock that was held during the backup is lost too, but stays taken until its lease has expired.
                     assert await Lock(after, "kept").try_acquire() is None
                     await asyncio.wait_for(kept_held.lost.wait(), SECONDS)
                     async with Lock(after, "kept") as next_held:
                         assert next_held.fencing_token > kept_token
-                    # A view shows the store as it is now.
+                    # The cache shows the contents of the restored store.
                     await after.put("app/new", "x")
                     await cache.wait_for(lambda cache: "app/new" in cache, timeout=SECONDS)
                     assert {key: cache[key].value for key in cache} == {
                         item.key: item.value async for item in after.scan("app/")
                     }
-                    # A group handles what comes from now on.
+                    # The consumer group handles the messages that are published after the restore.
                     for number in range(20):
                         await Topic(after, "orders").publish(f"new {number}")
                     while not {f"new {number}" for number in range(20)} <= handled:  # noqa: ASYNC110

@@ -83,7 +83,7 @@ async def test_extreme_values_survive_a_backup_and_a_restore(tmp_path: Path) -> 
 async def test_extreme_values_survive_a_move_to_etcd_and_back(tmp_path: Path) -> None:
     with NodeProcess() as node:
         async with Client(node.endpoint, timeout=30) as kv:
-            # etcd 3.5.1 does not load the other leases at startup.
+            # etcd 3.5.1 loads only leases with positive ids at startup.
             await write_extremes(kv, POSITIVE_LEASE_IDS if newest() is OLD else LEASE_IDS)
         before = await read_state(node.endpoint)
         backup = await save(node.endpoint, tmp_path / "ours.db")

@@ -45,7 +45,8 @@ def rolled_back(is_leader: bool, machines: Machines) -> str:
     take_image(victim, image)
     with leader.client() as kv:
         kv.put("acknowledged", "yes")
-        kv.get("acknowledged")  # its heartbeats tell the follower what the leader has made durable
+        # This read makes the leader send heartbeats, which tell the follower which entries are durable on the leader.
+        kv.get("acknowledged")
     victim.wipe()
     witness.wait_logged("no quorum was active" if witness is leader else "forgets its leader")
     image.rename(victim.data_dir)

@@ -58,7 +58,8 @@ class JoiningProcess(ServerProcess):
         super().__init__(data_dir=directory / name, args=args)
         self.name = name
         self.host = host
-        while (following := free_port()) != self.port + 1:  # --port takes two
+        # `--port` uses two consecutive ports, one for clients and one for peers, so both must be free.
+        while (following := free_port()) != self.port + 1:
             self.port = following
         self.prefix: Sequence[str] = ()
         self.program: Sequence[str] = OURS
@@ -103,7 +104,7 @@ class JoiningProcess(ServerProcess):
 
     def client(self) -> Client:
         """Return a client of this machine alone."""
-        # gRPC changes the context that it is given, which then is of no use for HTTP/1.
+        # Create a new TLS context if possible, because the gRPC client modifies it and makes it unusable for HTTP/1.
         tls = context_of(self.admin_env()) if (self.data_dir / "admin.env").exists() else self.context
         return Client(self.client_url, tls=tls, timeout=SECONDS_MAX)
 
@@ -134,7 +135,8 @@ class JoiningProcess(ServerProcess):
             return False
 
     def close(self) -> None:
-        print(f"--- {self.name}\n{self.log_tail()}")  # shown if the test fails
+        # pytest shows this output if the test fails.
+        print(f"--- {self.name}\n{self.log_tail()}")
         super().close()
 
 

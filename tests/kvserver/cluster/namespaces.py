@@ -42,7 +42,8 @@ def wired(machines: Iterable[Host]) -> Iterator[None]:
     """Give each machine, before it starts, a namespace with its address."""
     with ExitStack() as stack:
         for machine in machines:
-            command = ["unshare", "--net", "sh", "-c", "echo; exec cat"]  # ends with its input
+            # This process keeps the network namespace alive until its standard input is closed.
+            command = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
             holder = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
             assert holder.stdout
             assert holder.stdout.readline()

@@ -42,7 +42,8 @@ async def test_cluster_heals_after_all_members_swap_addresses_and_one_loses_its_
         async with serving(machines) as servers:
             ids = [server.service.member_id for server in servers]
             await eventually(lambda: all((machine.home / "others.urls").exists() for machine in machines))
-        m1.port, m2.port, m3.port = m2.port, m3.port, m1.port  # no member is where another would dial it
+        # Rotate the ports, so that no member listens at the address that its peers have stored.
+        m1.port, m2.port, m3.port = m2.port, m3.port, m1.port
         for machine in machines:
             machine.args = [f"--initial-advertise-peer-urls=https://{machine.peer_address}"]
         expected = [(machine.name, (f"https://{machine.peer_address}",), False) for machine in machines]
@@ -85,7 +86,8 @@ async def test_bootstrap_completes_when_members_change_address_midway(
             for machine in listed:
                 machine.args = [f"--initial-advertise-peer-urls=https://{machine.peer_address}"]
         else:
-            for name in stopped:  # they find their new addresses in --join
+            # The stopped members move to new ports. They find their new addresses in the `--join` list.
+            for name in stopped:
                 machines[name].port = machines.add(f"former {name}").port
             machines.join[:] = [machine.peer_address for machine in listed]
         expected = {

@@ -85,7 +85,8 @@ async def test_member_with_a_rolled_back_data_dir_refuses_to_start_without_force
         await started
     shutil.copytree(victim.data_path, tmp_path / "image")
     async with starting(witness, victim) as ((_, server), started):
-        await started  # in a later term, which both had to take part in
+        # The second start elects a leader in a later term than the image has. That election needs both members.
+        await started
         await server.stop()
         shutil.rmtree(victim.data_path)
         (tmp_path / "image").rename(victim.data_path)
@@ -109,7 +110,8 @@ async def test_archived_data_of_a_fenced_member_can_be_moved_back_and_started_wi
         forced = replace(config, force_new_cluster=True)
         async with Server(config) as server:
             member_id = server.service.member_id
-        async with Server(forced):  # leaves the marker that makes a later start ignore the flag
+        # A forced start leaves a marker, which makes later starts ignore `force_new_cluster`.
+        async with Server(forced):
             pass
         (config.wal_path / FENCED_NAME).touch()
         archive = machine.data_dir / f"replaced-{member_id:x}"

@@ -94,7 +94,8 @@ async def test_join_protocol_sends_no_request_without_mutual_authentication(tmp_
     token = {"another secret": JoinToken(TOKEN.created), "another date": replace(TOKEN, created=2)}.get(fault, TOKEN)
     verifier = replace(TOKEN.verifier(), server_key=b"") if fault == "no proof in return" else TOKEN.verifier()
     async with answering(tmp_path, verifier) as (url, heard, answerer):
-        if fault == "another certificate":  # as if a proxy ended the TLS
+        if fault == "another certificate":
+            # Simulate a proxy that terminates TLS, so that the client sees a different certificate than the server's.
             answerer._shown = bytes(32)
         with pytest.raises(NoResponseError, match="not accepted"):
             await call(url, token, {"ask": "standing"})

@@ -64,13 +64,15 @@ def test_secure_cluster_bootstraps_leaks_no_secrets_and_restores_from_a_backup(t
         until(lambda: "is a member" in kvserver("cert", "revoke", "m3", env=m1.admin_env(), code=1))
         kvserver("cert", "save", tmp_path / "authorities", env=m1.admin_env())
         tokens.append(kvserver("token", "rotate", "--data-dir", m2.data_dir))
-        kvserver("token", "list", env=m1.admin_env())  # returns when m1 has applied the new one
+        # This command returns only after m1 has applied the new token.
+        kvserver("token", "list", env=m1.admin_env())
         etcdctl(m1, "defrag")
         etcdctl(m1, "snapshot", "save", tmp_path / "backup.db")
 
         for machine in machines:
             machine.kill()
-        machines.start()  # all at once, with a token that was revoked
+        # All machines restart together, and their token file still contains the revoked token.
+        machines.start()
         m1.wait_logged("is not valid in this cluster")
         for machine in machines:
             machine.kill()
@@ -190,7 +192,7 @@ def test_standby_member_receives_the_ca_private_keys_only_on_promotion_with_auth
             kv.put("a", "b")
         assert "is a member" in kvserver("cert", "revoke", "spare", env=env, code=1)
 
-        # All certificates end while the machines are off.
+        # All certificates expire while the machines are stopped.
         authorities = Authorities(read_files(m1.home, SAVED))
 
         def expire(machine: JoiningProcess) -> None:
@@ -207,7 +209,7 @@ def test_standby_member_receives_the_ca_private_keys_only_on_promotion_with_auth
         machines.start()
         assert all(map(is_renewed, machines))
 
-        # Running members renew theirs without a token.
+        # Running members renew their certificates without a join token.
         machines.token_file.unlink()
         for machine in machines:
             expire(machine)
@@ -217,7 +219,7 @@ def test_standby_member_receives_the_ca_private_keys_only_on_promotion_with_auth
         def spare_id() -> str:
             return next(line for line in etcdctl(m1, "member", "list").splitlines() if "spare" in line).split(",")[0]
 
-        # Removed while it runs, and while it is off.
+        # Remove the standby member twice: first while it is running, and then while it is stopped.
         for runs in (True, False):
             old, former = spare_id(), context_of(spare.admin_env())
             if not runs:

@@ -80,7 +80,9 @@ async def test_cloned_machine_without_data_joins_under_a_new_id_instead_of_an_ex
         return bool(home.record.cluster_id)
 
     for number, original in enumerate((pair.voter_server, pair.spare_server)):
-        clone = pair.machines.add(f"clone{number}")  # from an image made while the original waited for its cluster
+        # Simulate a clone of a disk image that was made before the original joined: it has only the original's member
+        # id.
+        clone = pair.machines.add(f"clone{number}")
         home = ClusterDir(clone.data_dir)
         home.create()
         home.save(MachineRecord(original.service.member_id))
@@ -138,7 +140,8 @@ async def test_non_voting_standby_member_is_denied_the_ca_private_keys(pair: Pai
 async def test_force_new_cluster_right_after_bootstrap_keeps_the_configured_cluster_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600)  # no setting is written before the loss
+    # The long poll interval ensures that the cluster size is not written as a setting before the quorum is lost.
+    monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600)
     with Machines(tmp_path, 3, start=False) as machines:
         async with AsyncExitStack() as founders:
             await asyncio.gather(*(founders.enter_async_context(Server(machine.config())) for machine in machines))
@@ -206,7 +209,8 @@ async def test_standby_member_with_a_fast_clock_warns_and_renews_its_certificate
     pair: Pair, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    pair.voter_server._cluster_manager._tasks[1].cancel()  # the voter's upkeep, which would read the same clock
+    # Stop the voter's certificate renewer, because it would read the same patched clock as the standby member.
+    pair.voter_server._cluster_manager._tasks[1].cancel()
     with patch.object(cert_renewer, "renew_locally") as looks, days_later(300, cert_renewer):
         await eventually(lambda: "renewed the certificates" in caplog.text)
         looks.reset_mock()

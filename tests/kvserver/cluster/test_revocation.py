@@ -48,7 +48,8 @@ async def connect(
 async def test_member_that_was_down_during_a_certificate_revocation_rejects_that_client_on_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600)  # no periodic task may be needed
+    # The long poll interval proves that the rejection does not depend on a periodic task.
+    monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600)
     with Machines(tmp_path, 1, start=False) as machines:
         voter, spare, shop = machines["m1"], machines.add("spare"), tmp_path / "shop"
         async with AsyncExitStack() as running:
@@ -65,7 +66,8 @@ async def test_member_that_was_down_during_a_certificate_revocation_rejects_that
             connection[1].close()
             async with Server(spare.config()):
                 assert not await connect(spare.port, shop)
-        (voter.home / "clients-ca.crl").unlink()  # as after a crash between the commit and this file's write
+        # Simulate a crash after the revocation was committed, but before the revocation list was written to disk.
+        (voter.home / "clients-ca.crl").unlink()
         async with Server(voter.config()):
             assert not await connect(voter.port, shop)
             assert (await cert(voter, "list")).splitlines()[-1].split()[::2] == ["clients/shop", "revoked"]
@@ -98,7 +100,8 @@ async def test_restored_cluster_revokes_certificates_renewed_after_the_backup(tm
         home = ClusterDir(machine.data_dir)
         home.load()
         before = home.read("admin.crt")
-        (machine.home / "console.crt").unlink()  # makes a renewal due
+        # A missing certificate triggers a renewal.
+        (machine.home / "console.crt").unlink()
         cert_renewer.renew_locally(config, home)
         assert home.read("admin.crt") != before
         shutil.copytree(machine.home, lost)

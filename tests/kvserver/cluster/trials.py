@@ -144,7 +144,8 @@ def _roles(machine: JoiningProcess) -> tuple[int, int]:
     """Return how many vote and how many are members; the machine may be away for a moment."""
     try:
         lines = kvctl(machine, "member", "list").stdout.splitlines()
-    except FileNotFoundError:  # admin.env goes with the data that a former voter puts aside
+    except FileNotFoundError:
+        # `admin.env` is missing for a moment when a former voter archives its data.
         return 0, 0
     return sum(line.endswith(("voter", "leader")) for line in lines), len(lines)
 
@@ -251,7 +252,8 @@ def main() -> int:
             UNSHARE[0], [*UNSHARE, sys.executable, "-m", "tests.kvserver.cluster.trials", "--inside", *sys.argv[1:]]
         )
     become_router()
-    logging.disable(logging.WARNING)  # clients report every server that is away
+    # Silence the warnings that clients log for every unreachable server.
+    logging.disable(logging.WARNING)
     names = [name for name in TRIALS if " ".join(sys.argv[2:]) in name]
     failed = 0
     for name in names:

@@ -340,7 +340,8 @@ def test_name_flag_sets_the_default_initial_cluster() -> None:
 
 
 def test_port_flag_sets_the_urls_and_the_data_dir() -> None:
-    config = load("--port", "4001", ETCD_PORT="tcp://10.0.0.1:2379")  # as Kubernetes sets it
+    # Kubernetes sets `ETCD_PORT` to such a value if there is a Service named etcd.
+    config = load("--port", "4001", ETCD_PORT="tcp://10.0.0.1:2379")
     assert config.listen_client_urls == config.advertise_client_urls == ("http://localhost:4001",)
     assert config.listen_peer_urls == config.initial_advertise_peer_urls == ("http://localhost:4002",)
     assert config.initial_members == {"default": ("http://localhost:4002",)}

@@ -17,8 +17,8 @@ from tests.support.etcd import OLD, newest
 FLAG = re.compile(r"^  --([a-z0-9-]+)(?: '?([^'\n]*)'?)?$", re.MULTILINE)
 
 MEANT_OTHERWISE = {
-    "data-dir": "",  # shown as ${name}.etcd
-    "max-concurrent-streams": "4294967295",  # shown as math.MaxUint32
+    "data-dir": "",  # The help text shows `${name}.etcd`.
+    "max-concurrent-streams": "4294967295",  # The help text shows `math.MaxUint32`.
 }
 """Defaults that the help text shows in words."""
 

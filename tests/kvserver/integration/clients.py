@@ -113,7 +113,7 @@ class Clients:
                 except grpc.RpcError as error:
                     if error.code() != grpc.StatusCode.FAILED_PRECONDITION:
                         raise
-                    # It exists: the answer to the last attempt was lost.
+                    # The lease already exists, because an earlier attempt succeeded although its response was lost.
                 if not self._do(api, client, Request((Put(key, b"", lease),))):
                     return
                 self.held[key] = lease

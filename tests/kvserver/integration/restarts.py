@@ -120,7 +120,8 @@ def restart_under_writes(rounds: int, server: Sequence[str] = OURS) -> list[Writ
     """Restart each member ``rounds`` times; return the writers."""
     kinds: list[Connect] = [by_grpcio, by_recipes, by_json]
     if shutil.which("go"):
-        program("clients")  # built once, and before anybody waits
+        # Build the Go client once in advance, so that no writer has to wait for the build.
+        program("clients")
         kinds.append(by_go)
     writers = [Writer(f"{kind.__name__}/{number}", kind) for number, kind in zip(range(WRITERS), cycle(kinds))]
 

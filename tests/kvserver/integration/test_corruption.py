@@ -74,7 +74,8 @@ async def test_data_corruption_raises_an_alarm_that_names_the_member_and_blocks_
         await put(servers[0], b"1")
         await eventually(lambda: all(server.service._store.revision == 2 for server in servers))
         with caplog.at_level(logging.CRITICAL):
-            for server in servers:  # without a request, which the periodic check's alarm could overtake
+            # Write to the stores directly. A put request could fail if the periodic check raised its alarm first.
+            for server in servers:
                 server.service._store.put(b"k", b"corrupt" if server is bad else b"2")
             if "compact_hash_check" in flags:
                 compaction = pb.CompactionRequest(revision=2)
@@ -85,7 +86,7 @@ async def test_data_corruption_raises_an_alarm_that_names_the_member_and_blocks_
         good = next(server for server in servers if server is not bad)
         with pytest.raises(CorruptError):
             await put(good, b"3")
-        # The way out: that member goes, then the alarm.
+        # To recover, remove the corrupt member and then clear the alarm.
         service = good.service
         await service.call(service.member_remove, pb.MemberRemoveRequest(ID=bad.service.member_id))
         disarm = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=bad.service.member_id, alarm=pb.CORRUPT)
@@ -100,7 +101,8 @@ async def test_corrupt_member_fails_the_initial_corruption_check_on_restart(tmp_
         await put(bad, b"1")
         corrupt(bad)
         await put(bad, b"2")
-        await bad.service.call(bad.service.defragment, pb.DefragmentRequest())  # writes down what it holds
+        # Defragmenting saves a snapshot, so the corrupt state survives the restart.
+        await bad.service.call(bad.service.defragment, pb.DefragmentRequest())
         for server in (good, bad):
             await server.stop()
         await good.start()

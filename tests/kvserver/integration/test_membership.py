@@ -37,7 +37,8 @@ def names(member: MemberProcess) -> list[str]:
 def test_last_member_of_a_lost_quorum_forces_a_new_cluster_that_grows_again() -> None:
     with ClusterProcesses() as cluster:
         ctl(cluster["m1"], "put", "k", "before")
-        assert ctl(cluster["m2"], "get", "k", "--print-value-only") == "before\n"  # the put needs only m1 and m3
+        # The put could commit on m1 and m3 alone, so this read ensures that m2 has it too.
+        assert ctl(cluster["m2"], "get", "k", "--print-value-only") == "before\n"
         for member in cluster.members.values():
             member.kill()
         last, lost = cluster["m2"], cluster["m1"]
@@ -47,7 +48,7 @@ def test_last_member_of_a_lost_quorum_forces_a_new_cluster_that_grows_again() ->
         assert names(last) == ["m2"]
         forced = json.loads(ctl(last, "put", "after", "1", "-w", "json"))["header"]["revision"]
         assert forced > limits.RESTORE_BUMP_REVISIONS
-        # A member of the old cluster that turns up again is told that it was removed.
+        # When a member of the old cluster starts again, it learns that it was removed and exits.
         lost.start(wait=False)
         assert lost.wait_end(SECONDS_MAX) == 0
         assert "was removed from the cluster" in lost.log_tail()
@@ -60,7 +61,7 @@ def test_last_member_of_a_lost_quorum_forces_a_new_cluster_that_grows_again() ->
         newcomer.start()
         assert ctl(newcomer, "get", "k", "--print-value-only") == "before\n"
         assert names(newcomer) == ["m2", "m4"]
-        # The flag is still set, and has no further effect.
+        # `--force-new-cluster` is still set at this restart, but has no effect a second time.
         last.kill()
         last.start()
         assert names(last) == ["m2", "m4"]

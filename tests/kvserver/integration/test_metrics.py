@@ -85,10 +85,12 @@ def queries() -> list[str]:
 
 def test_shipped_alerts_and_dashboards_query_only_existing_metrics(labels: dict[str, set[str]]) -> None:
     labels = labels | {f"recipes_{name}": {"name", "state"} for name in GAUGES}
-    with_token = {"kvserver_cluster_waiting", "kvserver_cluster_voters"}  # see tests/kvserver/cluster/test_autopilot.py
+    # Only clusters with a join token export these metrics. They are tested in tests/kvserver/cluster/test_autopilot.py.
+    with_token = {"kvserver_cluster_waiting", "kvserver_cluster_voters"}
     known = {*labels, "up", *with_token}
     for query in queries():
-        # Names are what stands before braces; within them, and after by, on and without, there are labels.
+        # In PromQL, a metric name precedes the braces. Label names appear inside the braces, and after `by`, `on` and
+        # `without`.
         selected = re.findall(r"(\w+)\{([^}]*)\}", query)
         assert selected, query
         there = {"job", "instance"}.union(*(labels.get(name, ()) for name, _ in selected))

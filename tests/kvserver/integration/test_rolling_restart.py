@@ -80,7 +80,8 @@ def test_watches_have_no_gap_during_a_rolling_restart(tmp_path: Path) -> None:
                 watch.wait()
 
 
-@pytest.mark.timeout(600)  # the client for Go may have to be built
+# The timeout is long because the test may have to build the Go client first.
+@pytest.mark.timeout(600)
 def test_no_write_fails_while_every_member_is_restarted_in_turn() -> None:
     writers = restart_under_writes(rounds=1)
     assert [failure for writer in writers for failure in writer.failures] == []

@@ -99,7 +99,7 @@ def test_cluster_enables_tls_and_rotates_its_ca_under_writes(tmp_path: Path) -> 
             has_moved_on(plain)
             with writing(",".join(secure_urls.values()), "tls/", files.tls) as encrypted:
                 has_moved_on(encrypted)
-                # One by one, they are found at an encrypted port by the others.
+                # Switch the peer URLs to TLS, one member at a time.
                 for member in members:
                     member_id = member.founding_id
                     member.peer_url = member.peer_url.replace("http:", "https:")
@@ -110,14 +110,16 @@ def test_cluster_enables_tls_and_rotates_its_ca_under_writes(tmp_path: Path) -> 
                     has_moved_on(encrypted)
                 has_moved_on(plain)
                 assert peer_urls(members[0]) == {member.peer_url for member in members}
-                # Another authority: first it is trusted too, then it issues, then the old one is trusted no more.
+                # Rotate the CA in three steps: trust both CAs, issue certificates from the new CA, and stop trusting
+                # the old CA.
                 for step in (lambda: files.trust(old, new), lambda: files.issue(*new), lambda: files.trust(new)):
                     step()
                     has_moved_on(encrypted)
         for member in members:
             member.port = int(secure_urls[member.name].rpartition(":")[2])
             assert serial_shown(member) == files.member.serial
-        members[0].stop()  # it has to be let in by the others with what it has now
+        # Restart a member, so that its peers have to accept its new certificate on new connections.
+        members[0].stop()
         members[0].context = new[0].context(files.client)
         members[0].start()
         with Client(members[0].endpoint, tls=files.tls, timeout=30) as kv:

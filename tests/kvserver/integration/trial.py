@@ -209,7 +209,7 @@ class Trial:
 
         until(attempt, "a change of the membership")
 
-    # -- judging --------------------------------------------------------------------------------------------------
+    # -- checking the results -------------------------------------------------------------------------------------
 
     def judge(self) -> Verdict:
         """Stop the clients and judge all that happened since the beginning; all members run.

@@ -91,7 +91,8 @@ def test_snapshot_slices_show_the_leases_as_they_were_at_the_call(monkeypatch: p
 def test_shorten_never_extends_a_lease_and_a_renewal_undoes_it() -> None:
     lessor = checkpointed()
     lessor.shorten(1, 1.0)
-    assert lessor.expired(2.0, 10) == []  # a follower has no expiry times
+    # Until `promote` is called, the lessor belongs to a follower, where leases do not expire.
+    assert lessor.expired(2.0, 10) == []
     lessor.promote(0.0)
     [lease] = lessor.all()
     assert lease.is_inherited

@@ -14,7 +14,7 @@ class Version:
     main: int
     sub: int
     key: bytes
-    kv: KeyValue | None  # None: deleted
+    kv: KeyValue | None  # None if the change deleted the key.
 
     def event(self, previous: KeyValue | None) -> Event:
         """Compose the change as a watcher sees it."""

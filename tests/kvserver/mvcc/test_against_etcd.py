@@ -183,7 +183,7 @@ class Comparison:
         except KvError as error:
             return request, theirs, (int(error.code), error.message)
 
-    # what our side does
+    # The methods below execute each kind of request on kvserver's store.
 
     def range(self, request: RangeRequest) -> bytes:
         check_range(request)

@@ -24,12 +24,12 @@ def values(store: Store, revision: int) -> list[bytes]:
 
 def history() -> Store:
     store = Store()
-    store.put(b"a", b"1")  # 2
-    store.put(b"a", b"2")  # 3
-    store.put(b"b", b"1")  # 4
-    store.delete_range(b"a")  # 5
-    store.put(b"a", b"3")  # 6
-    store.delete_range(b"b")  # 7
+    store.put(b"a", b"1")  # revision 2
+    store.put(b"a", b"2")  # revision 3
+    store.put(b"b", b"1")  # revision 4
+    store.delete_range(b"a")  # revision 5
+    store.put(b"a", b"3")  # revision 6
+    store.delete_range(b"b")  # revision 7
     return store
 
 

@@ -26,7 +26,7 @@ SIZES = {
     **{f"value of {limit}": [(2, size) for size in near(limit)] for limit in (128, 256, 1024, 4096, 16_384, 32_768)},
     **{f"key of {limit}": [(size, 1) for size in near(limit)] for limit in (128, 256, 16_384)},
     "long key and large value": [(size, 5000) for size in near(128)],
-    # The third byte of these lengths is 0x80.
+    # When a length of about 2 MiB is encoded as a varint, its third byte is 0x80.
     "value of 2 MiB": [(2, 1 << 21)],
 }
 
@@ -140,7 +140,8 @@ def test_replay_equals_normal_puts_and_decodes_only_unusual_requests(items, leas
 
 @pytest.mark.parametrize("length", [b"\x81\x00", b"\x81\x80\x00"])
 def test_replay_decodes_a_request_with_a_padded_length_whatever_follows_it(length):
-    # A field after the one-byte value can make the request as long as a misread length says.
+    # The second field varies in size, so that the request is sometimes exactly as long as a wrongly decoded length
+    # would imply.
     for size in (0, 1, *near(16_384)):
         request = b"\x0a\x01k\x12" + length + b"v" + PutRequest(value=b"w" * size).SerializeToString()
         decoded = []

@@ -69,7 +69,8 @@ def test_pages_equal_a_plain_sort_beside_other_reads_writes_and_compactions(seed
             advance_reads()
         advance_reads()
         if rng.random() < 0.03 and store.revision > store.compact_revision:
-            for _ in store.compact(store.revision):  # it waits for the reads
+            # The compaction waits for the reads in progress, so they must advance between its steps.
+            for _ in store.compact(store.revision):
                 advance_reads()
     assert store._mod_order.size_bytes > 0
 

@@ -101,7 +101,8 @@ def test_range_reads_match_a_naive_scan_during_sliced_txns_and_compactions(seed,
 def calls_of(function):
     """Return how many calls and returns it takes, those of C functions too."""
     events = []
-    gc.disable()  # a collection would count the finalizers of other tests' objects
+    # A garbage collection could run the finalizers of other tests' objects, which would add to the count.
+    gc.disable()
     sys.setprofile(lambda frame, event, argument: events.append(event))
     try:
         function()

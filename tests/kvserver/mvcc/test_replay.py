@@ -28,10 +28,10 @@ requests = st.lists(
 )
 
 ODD = [
-    b"\x0a\x01a\x12\x00",  # says that the value is empty
-    b"\x0a\x01a\x12\x81\x00x",  # a length of one byte in two
-    b"\x12\x01x\x0a\x01a",  # the value first
-    b"\x0a\x01a\x12\x01x\x12\x01y",  # the value twice: the last one counts
+    b"\x0a\x01a\x12\x00",  # The empty value is encoded explicitly.
+    b"\x0a\x01a\x12\x81\x00x",  # The length 1 is padded to two bytes.
+    b"\x12\x01x\x0a\x01a",  # The value precedes the key.
+    b"\x0a\x01a\x12\x01x\x12\x01y",  # The value appears twice, and the last one wins.
     b"\x0a\x01a\x12\x01x\x0a\x01b",
 ]
 

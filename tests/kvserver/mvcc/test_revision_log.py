@@ -95,7 +95,7 @@ def test_mvcc_revision_log_keeps_the_remaining_records_whatever_the_order_of_rem
         assert all(log.get(revision) is entry for revision, entry in kept.items())
         assert all(log.get(revision) is None for revision in batch)
         assert log.firsts == [chunk.first for chunk in log.chunks]
-        # Chunks are packed and joined as they empty, so that what is left costs what it needs.
+        # Sparse chunks are packed and merged, so memory use stays proportional to the number of remaining entries.
         assert sum(len(chunk.entries) for chunk in log.chunks) <= 2 * len(kept) + 8
     assert len(log.chunks) == 1
     seen = {revision: entry for chunk in view for revision, entry in chunk.items(0, 500)}
@@ -121,7 +121,8 @@ def test_revision_log_removes_a_bounded_number_of_records_per_step_despite_long_
     entries = [tuple(record(revision, b"%d" % number) for number in range(5)) for revision in range(2, 10)]
     for entry in entries:
         log.append(entry)
-    assert len(log.chunks) == 2  # all in one, and the empty tail
+    # One chunk holds all entries, and the other is the empty tail.
+    assert len(log.chunks) == 2
     dead = [(revision, one) for revision, entry in enumerate(entries, 2) for one in entry]
     left = [len(dead)]
     for _ in log.remove_slices(dead):

@@ -205,7 +205,7 @@ def test_more_data_takes_more_steps_and_not_longer_ones(name, monkeypatch):
     small, large = (calls_per_step(OPERATIONS[name](count)) for count in (SMALL, FACTOR * SMALL))
     assert max(large) <= max(1.5 * max(small), SHORT_STEP_CALLS)
     assert 2 * len(small) <= len(large) <= 1.5 * FACTOR * len(small)
-    # Each step costs an iteration of the event loop, so it must be worth one.
+    # Each step costs an iteration of the event loop, so a step must handle at least three items on average.
     assert len(large) <= FACTOR * SMALL / 3
 
 

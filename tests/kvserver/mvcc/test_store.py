@@ -261,7 +261,8 @@ def test_installing_a_snapshot_replaces_the_store_contents_and_fails_reads_in_pr
     run(removal)
     for reader in (slices, hashing):
         with pytest.raises(errors.StateReplacedError):
-            run(reader)  # it releases its pins of the former state, and no others
+            # The failing reader must release only its own pins, which belong to the replaced state.
+            run(reader)
     assert store.oldest_pin(8) == 7
     store.unpin(pin)
     store.put(b"a", b"")

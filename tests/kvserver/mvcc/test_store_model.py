@@ -151,7 +151,8 @@ class StoreMachine(RuleBasedStateMachine):
         put: set[bytes] = set()
         for kind, key, argument, lease in changes:
             if kind == "put" and key in put:
-                continue  # a txn puts a key at most once
+                # A txn may put each key at most once.
+                continue
             if kind == "put":
                 put.add(key)
                 self.twin.put(key, argument, lease)
@@ -264,7 +265,8 @@ class StoreMachine(RuleBasedStateMachine):
             return
         expected = self.twin.range(b"\0", b"\0", revision)
         if len(self.a._order) <= 2:
-            return  # one slice is all, there is nothing to pin
+            # The read would finish in a single step, so it would never hold a pin between steps.
+            return
         reader = self.a.range_slices(b"\0", b"\0", RangeOptions(revision=revision))
         next(reader)
         self.pinned.append((reader, expected))
@@ -391,7 +393,7 @@ class StoreMachine(RuleBasedStateMachine):
                 if watch.stream is stream and watch.watch_id in stream.watchers:
                     self.complete(watch, revision)
 
-    # -- what must always hold ----------------------------------------------------------------------------------------
+    # -- invariants ---------------------------------------------------------------------------------------------------
 
     def expected(self, watch: Watch, last: int) -> list[Event]:
         wanted = self.twin.events(watch.key, watch.end, watch.first, last, watch.prev_kv)
@@ -404,7 +406,8 @@ class StoreMachine(RuleBasedStateMachine):
         assert len(got) == len(wanted)
         for have, want in zip(got, wanted, strict=True):
             if want.HasField("prev_kv") and not have.HasField("prev_kv"):
-                want.ClearField("prev_kv")  # compacted before it was delivered
+                # The previous value was compacted before the event was delivered.
+                want.ClearField("prev_kv")
                 assert want.kv.mod_revision - 1 < self.twin.compacted
             assert have == want
 
@@ -430,7 +433,8 @@ class StoreMachine(RuleBasedStateMachine):
             reader.close()
         while self.reading:
             self.end_reading_txn()
-        self.settle()  # a compaction waits for what is not announced yet
+        # Deliver the pending watch events first, because a compaction waits for them.
+        self.settle()
         for jobs in (self.jobs, self.jobs_b):
             for job in jobs:
                 for _ in job:
@@ -449,7 +453,7 @@ class StoreMachine(RuleBasedStateMachine):
             assert self.a.hash_kv() == self.b.hash_kv()
         if self.twin.compacted >= self.twin.revision:
             kept = [record for _, entry in self.a.log.items(0, 1 << 40) for record in members(entry)]
-            # The compact revision itself is kept whole: a txn may have put a key and deleted it.
+            # All records of the compact revision are kept, even those of a key that one txn both put and deleted.
             live = [record for record in kept if record in self.a._live.values()]
             assert sorted(live) == sorted(self.a._live.values())
             assert all(decode(record).mod_revision == self.twin.compacted for record in kept if record not in live)

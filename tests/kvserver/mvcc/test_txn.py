@@ -59,7 +59,7 @@ def store() -> Store:
     made.put(b"a", b"1")
     made.put(b"a", b"2")
     made.put(b"b", b"5", 7)
-    return made  # at revision 4
+    return made  # The store is now at revision 4.
 
 
 def execute_checked(store: Store, request: TxnRequest) -> TxnResponse:
@@ -174,15 +174,15 @@ EQUAL, GREATER, LESS, NOT_EQUAL = Compare.EQUAL, Compare.GREATER, Compare.LESS, 
         (Compare(key=b"a", target=Compare.VALUE, result=GREATER, value=b"10"), True),
         (Compare(key=b"b", target=Compare.LEASE, result=EQUAL, lease=7), True),
         (Compare(key=b"a", target=Compare.LEASE, result=EQUAL, lease=0), True),
-        # A field of another target counts as not given.
+        # A compare ignores a field that does not belong to its target, so this compares the version with 0.
         (Compare(key=b"a", target=Compare.VERSION, result=GREATER, mod_revision=99), True),
-        # A missing key is all zeros, but has no value.
+        # For a missing key, all numeric fields compare as 0, and every compare of the value fails.
         (Compare(key=b"x", target=Compare.VERSION, result=EQUAL, version=0), True),
         (Compare(key=b"x", target=Compare.CREATE, result=GREATER, create_revision=0), False),
         (Compare(key=b"x", target=Compare.LEASE, result=EQUAL), True),
         (Compare(key=b"x", target=Compare.VALUE, result=EQUAL, value=b""), False),
         (Compare(key=b"x", target=Compare.VALUE, result=NOT_EQUAL, value=b"1"), False),
-        # A range: every key of it has to hold.
+        # A compare on a range holds only if it holds for every key in the range.
         (Compare(key=b"a", range_end=b"c", target=Compare.MOD, result=GREATER, mod_revision=2), True),
         (Compare(key=b"a", range_end=b"c", target=Compare.MOD, result=GREATER, mod_revision=3), False),
         (Compare(key=b"b", range_end=b"\0", target=Compare.VALUE, result=EQUAL, value=b"5"), True),
@@ -209,7 +209,7 @@ def test_nested_compares_see_the_state_before_the_txn(store: Store) -> None:
     assert store.get(b"no") is None
 
 
-# -- running ----------------------------------------------------------------------------------------------------------
+# -- execution --------------------------------------------------------------------------------------------------------
 
 
 def test_txn_writes_share_one_revision_and_later_operations_see_earlier_ones(store: Store) -> None:
@@ -230,7 +230,7 @@ def test_txn_writes_share_one_revision_and_later_operations_see_earlier_ones(sto
     assert store.revision == 5
     assert answer.header == ResponseHeader(cluster_id=1, revision=5)
     first, written, listed, deleted, counted, nothing, inner = answer.responses
-    # Inner headers say only the revision, as it is at that point.
+    # The header of each inner response contains only the store's revision after that operation.
     assert first.response_range.header == ResponseHeader(revision=4)
     assert written.response_put.header == ResponseHeader(revision=5)
     assert not written.response_put.HasField("prev_kv")
@@ -385,7 +385,7 @@ def test_an_operation_that_cannot_run_fails_the_txn_before_anything_is_written(
     assert store.revision == 4
     assert store.get(b"q") is None
     assert store.get(b"b")
-    # On the branch not taken it does no harm.
+    # The same invalid operation causes no error in the branch that is not executed.
     execute_checked(store, TxnRequest(success=[put(b"q")], failure=[last]))
 
 

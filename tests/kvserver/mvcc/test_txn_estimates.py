@@ -77,7 +77,7 @@ def test_limits_of_one_step_are_exact(excess):
     flat = TxnRequest(compare=[ONE], success=[PUT] * (APPLY_KEYS_AT_ONCE - 1 + excess))
     assert Txn(flat).is_long is is_long(flat, TXN_BYTES_AT_ONCE + 1) is bool(excess)
     assert not is_long(flat, TXN_BYTES_AT_ONCE)
-    # Unpacking a txn counts as two operations.
+    # A nested txn counts as two operations in addition to its contents, because it has to be unpacked.
     inner = nested(failure=[PUT] * (APPLY_KEYS_AT_ONCE - 3 + excess))
     assert is_long(TxnRequest(failure=[inner]), TXN_BYTES_AT_ONCE + 1) is bool(excess)
     wide = TxnRequest(compare=[ONE], success=[PUT], failure=[PUT] * (TXN_OPERATIONS_AT_ONCE - 4 + excess))
@@ -86,7 +86,8 @@ def test_limits_of_one_step_are_exact(excess):
 
 @pytest.mark.parametrize("excess", [0, 1])
 def test_pruning_gives_up_after_one_step_of_compares_keys_and_operations(excess):
-    # The range is compared only because the first operation writes. Finding that out counts too.
+    # `prune` evaluates a range compare only if the txn has an effect. Inspecting the first put to find that out also
+    # counts toward the limit.
     puts = APPLY_KEYS_AT_ONCE - 12 + excess
     request = TxnRequest(compare=[TEN | {"result": Compare.GREATER}], success=[PUT] * puts)
     pruned = prune(store_of_ten(), request)

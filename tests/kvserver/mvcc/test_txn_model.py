@@ -104,7 +104,8 @@ class Model(ReferenceModel):
         self.read_errors: list[errors.KvError] = []
         try:
             response = self._txn(txn)
-            if self.read_errors:  # the errors of puts take precedence
+            # Read errors are raised last, because the error of a put takes precedence.
+            if self.read_errors:
                 raise self.read_errors[0]
         except errors.KvError:
             del self.versions[count:]
@@ -237,7 +238,8 @@ def test_pruning_searches_a_txn_for_writes_once_for_all_of_its_range_compares() 
     queue = {"key": b"q/", "range_end": b"q0"}
     reads = [{"request_range": queue}] * 30
     pruned = prune(store, pb.TxnRequest(compare=[queue] * 30, success=[*reads, {"request_put": {"key": b"a"}}]))
-    assert pruned is not None  # a search for each compare would exceed the budget of one step
+    # Pruning would exceed the budget of one step if it searched the operations for a write once per compare.
+    assert pruned is not None
     assert pruned.success == [pb.PutRequest(key=b"a")]
 
 
@@ -268,7 +270,8 @@ def test_incremental_read_only_txn_ignores_concurrent_writes_and_compactions(
     monkeypatch.setattr("kvserver.mvcc.txn_execution.BATCH_OPERATIONS", 1 + 4 * seed)
     rng, (store, _) = Random(seed), new_store()
     for _ in range(40):
-        txn = Txn(random_txn(rng, -10, writes=False))  # reads no earlier revision
+        # The negative revision makes all generated reads use the current revision, and none a historical one.
+        txn = Txn(random_txn(rng, -10, writes=False))
         expected = whole(execute(store, txn, header))
         steps = execute_slices(store, txn, header)
         try:
@@ -276,7 +279,8 @@ def test_incremental_read_only_txn_ignores_concurrent_writes_and_compactions(
                 next(steps)
                 store.delete_range(rng.choice(KEYS))
                 store.put(rng.choice(KEYS), b"v", rng.choice([0, LEASE]))
-                list(islice(store.compact(store.revision), 5))  # it cannot finish while the revision is pinned
+                # Run only a few steps, because the compaction cannot finish while the txn pins its revision.
+                list(islice(store.compact(store.revision), 5))
         except StopIteration as stop:
             response = whole(stop.value)
         assert response == expected

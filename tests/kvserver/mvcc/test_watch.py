@@ -380,7 +380,7 @@ def test_periodic_progress_notification_goes_only_to_idle_watchers_that_asked(wo
     assert world.sink.reports == [(2, 2), (0, 2), (2, 2)]
 
 
-# -- the end ----------------------------------------------------------------------------------------------------------
+# -- closing ----------------------------------------------------------------------------------------------------------
 
 
 def test_closed_watch_stream_gets_no_events_or_progress_notifications(world: World) -> None:

@@ -63,7 +63,7 @@ class World:
         sink = Sink()
         self.streams.append((self.watchable.new_stream(sink), sink))
 
-    # -- what happens -------------------------------------------------------------------------------------------------
+    # -- actions ------------------------------------------------------------------------------------------------------
 
     def write(self, stores: tuple[Store, ...] = ()) -> None:
         """Write a few keys as one txn."""
@@ -161,7 +161,7 @@ class World:
                 if watch.stream is stream and watch.watch_id in stream.watchers:
                     self.check(watch, sink.reports[-1][1])
 
-    # -- what must hold -----------------------------------------------------------------------------------------------
+    # -- invariants ---------------------------------------------------------------------------------------------------
 
     def check(self, watch: Watch, revision: int = 0) -> None:
         """Check that a watcher got all events up to a revision, and up to the last that it was told of; no others."""
@@ -214,7 +214,7 @@ def test_watchers_get_every_event_under_random_interleavings(seed: int) -> None:
     world.settle()
 
 
-# -- one thing at a time, after each step -----------------------------------------------------------------------------
+# -- single events, injected after each step --------------------------------------------------------------------------
 
 
 class LaggingWatchers:

@@ -271,7 +271,7 @@ class Shell(Member):
             if settled:
                 self.settle()
 
-    # -- what came of it --------------------------------------------------------------------------------------------
+    # -- inspecting the results -------------------------------------------------------------------------------------
 
     def _records(self, kind: int) -> list[bytes]:
         return [payload for record_type, payload in self.driver.durable if record_type == kind]

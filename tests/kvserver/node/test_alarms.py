@@ -94,7 +94,8 @@ def test_corrupt_alarm_rejects_everything_but_alarm_requests() -> None:
     assert not shell.engine.reads_are_local
     last = shell.raft.last_index()
     shell.ticks(30)
-    assert shell.raft.last_index() == last  # the expired lease waits
+    # While the alarm is active, the leader does not propose to revoke the expired lease.
+    assert shell.raft.last_index() == last
     disarm(shell, pb.CORRUPT)
     assert shell.engine.reads_are_local
     assert shell.value(b"k") == b"v"

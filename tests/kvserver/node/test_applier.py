@@ -62,9 +62,11 @@ def test_incremental_apply_of_many_keys_is_atomic_to_readers(
         assert reader.result is None
         keys = Ticket(shell, "keys")
         shell.service.lease_time_to_live(pb.LeaseTimeToLiveRequest(ID=5, keys=True), keys)
-        assert not keys.done  # a lease is not seen with some of its keys
+        # The call waits for the deletion to finish, so that it never lists only some of the lease's keys.
+        assert not keys.done
         listed.append(keys)
-        shell.defragment()  # a snapshot of this moment is of the entry before
+        # A snapshot that is requested during the deletion must contain the state before the deletion.
+        shell.defragment()
         shell.turns()
         assert shell.engine.work()
         steps += 1

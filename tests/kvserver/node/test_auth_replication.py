@@ -87,7 +87,8 @@ def test_auth_change_waits_until_the_cluster_version_is_agreed() -> None:
     tickets = [change(shell, "RoleAdd", pb.AuthRoleAddRequest(name=f"r{n}")) for n, shell in cluster.members.items()]
     cluster.tick(5)
     assert not any(ticket.done for ticket in tickets)
-    releases.clear()  # now they have heard of each other
+    # From now on, the members know each other's releases, and can agree on the cluster version.
+    releases.clear()
     cluster.see_through(*tickets)
     for ticket in tickets:
         ticket.answer(pb.AuthRoleAddResponse)

@@ -146,7 +146,7 @@ def revoke(cluster: Cluster, shell: Shell, user: str) -> None:
     change_as_root(cluster, shell, "RoleRevokePermission", request)
 
 
-# -- who may ---------------------------------------------------------------------------------------------------------
+# -- permissions -----------------------------------------------------------------------------------------------------
 
 
 def test_every_member_enforces_role_permissions() -> None:
@@ -174,7 +174,7 @@ def test_client_certificate_identifies_the_user_except_through_the_gateway() -> 
     client._metadata = {b"grpcgateway-accept": b"*/*"}
     assert do(cluster, client, "KV/Put", put(b"a/1")) == told(errors.UserEmptyError)
     assert do(cluster, Client(leader, certificate="stranger"), "KV/Range", get(b"a/1")) == told(DENIED)
-    # A token says more than a certificate.
+    # If a client has both a token and a certificate, the token determines the user.
     assert do(cluster, Client(leader, "bob", certificate="cert"), "KV/Put", put(b"a/1")) == told(DENIED)
 
 
@@ -185,7 +185,8 @@ def test_cached_certificate_user_reads_on_the_fast_path_only_while_it_has_the_pe
         assert isinstance(do(cluster, client, "KV/Range", get(b"a/1")), bytes)
     assert leader.service.times.quick_gets > 0
     assert do(cluster, client, "KV/Range", get(b"b/1")) == told(DENIED)
-    # The cached user serves neither a call with a bad token nor one that a gateway proxy forwards.
+    # The user that is cached for the certificate must not apply to a call with an invalid token, or to a call that a
+    # gateway proxy forwards.
     with_token = Client(leader, "stranger", certificate="ann")
     assert do(cluster, with_token, "KV/Range", get(b"a/1")) == told(errors.InvalidAuthTokenError)
     proxy = Client(leader, certificate="ann")
@@ -431,7 +432,7 @@ def test_lease_renewal_needs_write_permission_on_its_keys() -> None:
             assert bool(stream.sent) is renewed
 
 
-# -- the cluster itself ----------------------------------------------------------------------------------------------
+# -- the cluster's own operations ------------------------------------------------------------------------------------
 
 
 def test_lease_expiry_auto_compaction_and_alarms_still_work_with_auth_enabled() -> None:
@@ -447,7 +448,7 @@ def test_lease_expiry_auto_compaction_and_alarms_still_work_with_auth_enabled() 
     assert leader.value(b"a/1") is None
     assert not leader.machine.lessor.exists(7)
     assert leader.machine.store.compact_revision
-    # The limits of the service are below the quota; a follower's member raises the alarm for what does not fit.
+    # Simulate a write that a follower rejects for lack of space. The follower must be able to raise the alarm.
     follower = cluster.followers()[0]
     follower.engine.space.note_rejection(1)
     cluster.until(lambda: bool(leader.machine.alarms()))

@@ -197,7 +197,8 @@ def test_renewal_overtakes_a_backlog_of_confirmed_reads(leads: bool) -> None:
     leader = cluster.elect()
     cluster.see_through(leader.propose(pb.LeaseGrantRequest(ID=7, TTL=60)))
     member = leader if leads else cluster.followers()[0]
-    leader.read()  # its read index is in flight, so all the following wait for the same one
+    # While this read's read index request is in flight, all following reads are batched into a single next request.
+    leader.read()
     leader.turns()
     reads = [leader.read() for _ in range(3 * limits.READS_AT_ONCE)]
     renewals = leader.engine.leases_renewed

@@ -21,7 +21,7 @@ from tests.kvserver.node.cluster import Cluster
         ({1: (5, 20, 1), 2: (6, 20, 1)}, {UNKNOWN}),
         ({1: (5, 20, 1), 2: (6, 20, 1), 3: (5, 20, 1), 4: (7, 20, 1), 5: (5, 20, 1)}, {2, 4}),
         ({1: (5, 20, 1), 2: (5, 19, 1), 3: (5, 20, 1)}, {2}),
-        # Hashes depend on the compact revision: where it differs nothing is said.
+        # A hash depends on the compact revision, so only members with the same compact revision are compared.
         ({1: (5, 20, 1), 2: (6, 20, 9), 3: (5, 20, 1)}, set()),
         ({1: (5, 20, 1), 2: (6, 20, 9), 3: (5, 20, 1), 4: (6, 20, 9), 5: (8, 20, 9)}, {5}),
     ],
@@ -33,7 +33,9 @@ def test_find_corrupt_reports_members_outside_the_majority_hash(hashes: dict[int
 @pytest.mark.parametrize(
     ("voters", "learners", "corrupt"),
     [
-        ("bgg", "b", {1, 4}),  # learners that have copied a damaged leader
+        # Each letter is one member's state: "g" is good and "b" is bad. Here, the learner has copied the state of a
+        # corrupt leader.
+        ("bgg", "b", {1, 4}),
         ("bgg", "bb", {1, 4, 5}),
         ("ggg", "b", {4}),
         ("bg", "b", {UNKNOWN}),

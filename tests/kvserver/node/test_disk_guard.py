@@ -120,7 +120,8 @@ def test_writes_blocked_by_a_full_wal_succeed_once_a_slow_snapshot_is_recorded_a
     for number in range(20):
         write(shell, item(number))
     tickets = []
-    while not shell.engine.is_log_blocked:  # the snapshot thread makes no progress meanwhile
+    # The loop never finishes the background snapshot, so no disk space is freed.
+    while not shell.engine.is_log_blocked:
         assert len(tickets) < 200
         tickets.append(shell.put(b"item/00000", Random(len(tickets)).randbytes(len(VALUE))))
         shell.tick()
@@ -146,10 +147,12 @@ def test_writes_resume_once_a_foreign_file_that_filled_the_disk_is_gone() -> Non
         write(shell, item(number))
     while shell.fs.free_bytes() > 5 * MIB:
         write(shell, item(0))
-    shell.fs.foreign_bytes = 5 * MIB // 2  # less than the next snapshot needs, and so is the rest
+    # Another program takes half of the free space. Neither half is large enough for the next snapshot.
+    shell.fs.foreign_bytes = 5 * MIB // 2
     while not shell.engine.is_disk_full:
         assert shell.now < 100
-        shell.put(b"item/00000", VALUE)  # bypasses admission, as the entries of another leader do
+        # `shell.put` bypasses the admission check, as do entries that are replicated from another leader.
+        shell.put(b"item/00000", VALUE)
         shell.propose(pb.CompactionRequest(revision=shell.machine.store.revision))
         shell.ticks()
     shell.fs.foreign_bytes = 0
@@ -165,7 +168,8 @@ def test_member_whose_disk_another_program_filled_rejects_puts_but_still_allows_
     shell.ticks(MEASURED_TICKS)
     assert isinstance(write(shell, put(b"new", 3 * VALUE)), errors.NoSpaceError)
     assert status(shell).errors[-1] == "the disk of member n (7) is full"
-    assert isinstance(write(shell, item(0)), errors.NoSpaceError)  # overwrites would use up the log
+    # Overwrites are rejected too, because they would fill the remaining space with log entries.
+    assert isinstance(write(shell, item(0)), errors.NoSpaceError)
     assert isinstance(write(shell, pb.LeaseGrantRequest(ID=1, TTL=60)), bytes)
     assert isinstance(write(shell, pb.PutRequest(key=b"lock", lease=1)), bytes)
     shell.fs.foreign_bytes = 0
@@ -184,7 +188,8 @@ def test_wal_write_waits_on_a_full_disk_and_resumes_when_space_is_freed(
     blocked = shell.put(b"large", Random(1).randbytes(MIB))
     shell.ticks(2 * shell.engine.settings.election_ticks)
     assert not blocked.done
-    assert shell.driver.is_idle  # so a shutdown does not wait for space
+    # The driver must be idle, so that a shutdown does not wait for free disk space.
+    assert shell.driver.is_idle
     assert shell.service.healthy(False, frozenset()) == (False, "DISK FULL")
     assert caplog.text.count("writes nothing until there is room") == 1
     assert shell.value(b"acknowledged") == b"v"
@@ -258,7 +263,8 @@ def overwrite_twice_the_disk(client: Shell, cluster: Cluster) -> None:
     for number in range(2 * DISK_BYTES // len(VALUE)):
         ticket = client.propose(item(number % 10))
         client.propose(pb.CompactionRequest(revision=client.machine.store.revision))
-        cluster.settle()  # without ticks, so that a stalled leader does not step down
+        # Do not tick, so that a leader with a stalled disk does not step down.
+        cluster.settle()
         assert isinstance(ticket.result, bytes)
 
 
@@ -269,7 +275,8 @@ def test_a_member_catches_up_on_a_backlog_that_is_larger_than_its_disk(victim: s
     small = leader if victim == "leader" else follower
     small.fs.capacity_bytes = DISK_BYTES
     cluster.tick(MEASURED_TICKS)
-    with mock.patch.object(small, "finish_write", return_value=False):  # its disk stalls
+    # Simulate a stalled disk on the member that has little space.
+    with mock.patch.object(small, "finish_write", return_value=False):
         overwrite_twice_the_disk(client, cluster)
     assert small.raft.bytes_after(small.raft.log.stable) > DISK_BYTES
     cluster.until(lambda: small.machine.store.revision == client.machine.store.revision)
@@ -282,7 +289,8 @@ def test_snapshot_is_still_saved_and_writes_continue_when_the_wal_has_nearly_fil
     shell = on_small_disk()
     for number in range(24):
         write(shell, item(number))
-    with mock.patch.object(shell.driver._wal, "bytes_to_keep_free", return_value=0):  # as just after a snapshot
+    # Simulate the moment just after a snapshot, when the WAL keeps no disk space free.
+    with mock.patch.object(shell.driver._wal, "bytes_to_keep_free", return_value=0):
         while shell.fs.free_bytes() > shell.machine.store.size_bytes + MIB:
             shell.do(item(0))
             shell.do(pb.CompactionRequest(revision=shell.machine.store.revision))

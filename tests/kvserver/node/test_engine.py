@@ -186,7 +186,7 @@ def test_reads_are_retried_after_the_leader_is_lost() -> None:
     waiting = [shell.read() for _ in range(3)]
     shell.settle()
     assert not any(ticket.done for ticket in waiting)
-    # Nobody answers; the only voter is elected again after its election timeout.
+    # No other member responds, so the only voter is elected again after its election timeout.
     while not shell.engine.is_leader:
         shell.ticks()
     assert [ticket.result for ticket in waiting] == [None] * 3
@@ -227,13 +227,15 @@ def test_member_publishes_its_attributes_at_each_start_and_the_cluster_version_o
     assert member is not None
     assert (member.name, member.client_urls) == ("n", ("http://127.0.0.1:2379",))
     assert shell.machine.membership.cluster_version == "3.5.0"
-    shell.ticks()  # what is committed is written down at leisure
+    # The commit index is persisted lazily, so tick once before the crash.
+    shell.ticks()
     last = shell.raft.last_index()
     restarted = shell.after_crash(started=False)
     restarted.engine.background_tasks.client_urls = ("http://127.0.0.1:2379",)
     restarted.driver.start()
     restarted.settle()
-    assert restarted.raft.last_index() == last + 2  # the leader's first entry and the publication
+    # The two new entries are the leader's empty first entry, and the publication of the member's name and URLs.
+    assert restarted.raft.last_index() == last + 2
     assert restarted.engine.is_serving
 
 
@@ -276,7 +278,8 @@ def test_engine_stop_fails_all_pending_requests() -> None:
     assert all(failed(ticket, errors.StoppedError) for ticket in everybody), [t.name for t in everybody if not t.done]
     assert closed == ["yes"]
     shell.engine.stop()
-    shell.settle()  # what was under way may still end
+    # Work that was in flight at the stop may still finish.
+    shell.settle()
     assert not shell.engine.has_work
 
 

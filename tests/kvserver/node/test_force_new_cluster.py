@@ -183,7 +183,7 @@ def test_force_survives_a_power_loss_at_each_of_its_writes(caplog: pytest.LogCap
     assert recorded.journal is not None
     outcomes = set()
     for _, image in crash_points(recorded.journal, before):
-        # Without the flag, the force has either happened completely or not at all.
+        # A restart without the flag shows that the new cluster was forced either completely or not at all.
         engine = run(SimFileSystem(image), force=False)
         outcomes.add(engine.is_leader)
         if engine.is_leader:

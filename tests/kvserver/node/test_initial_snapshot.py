@@ -65,7 +65,8 @@ def state_of(tmp_path: Path, name: str) -> tuple[Store, Sequence[object]]:
     machine = assembly.engine.machine
     assembly.data_dir.wal.close()
     assembly.data_dir.lock.release()
-    assert knows_format_4(machine.membership.cluster_version)  # lease 8 has a checkpoint
+    # Data format 4 is required, because lease 8 has a TTL checkpoint.
+    assert knows_format_4(machine.membership.cluster_version)
     rest = (
         machine.lessor.snapshot(),
         machine.alarms(),

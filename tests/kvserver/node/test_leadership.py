@@ -74,7 +74,8 @@ def test_member_keeps_its_streams_for_three_election_timeouts_while_it_hears_a_p
     cluster, leader = running()
     member, other = cluster.followers()
     cluster.isolate(leader.member_id)
-    cluster.cut.add((member.member_id, other.member_id))  # The other member campaigns, but cannot win.
+    # Cut the link in one direction. The member still hears the other one campaign, but the other one cannot win.
+    cluster.cut.add((member.member_id, other.member_id))
     assert_streams_end_after_three_election_timeouts(cluster, member)
 
 
@@ -129,7 +130,8 @@ def test_leadership_transfer_to_an_unreachable_member_times_out() -> None:
     assert isinstance(written.result, bytes)
 
 
-@pytest.mark.parametrize("ticks_since_election", range(3, 13))  # every phase of the periodic quorum check
+# The range covers every phase of the periodic quorum check.
+@pytest.mark.parametrize("ticks_since_election", range(3, 13))
 def test_leader_with_a_stalled_disk_is_replaced(ticks_since_election: int) -> None:
     cluster = Cluster()
     stuck = cluster.elect()

@@ -136,7 +136,8 @@ def test_lease_renewed_just_before_a_crash_gets_its_full_ttl_despite_an_older_tt
     grant(shell, LEASE, 20)
     shell.ticks(105)
     ticket = renew(shell)
-    shell.settle()  # no tick: the log does not say yet that the clearing is committed
+    # The renewal clears the checkpoint. Without a tick, the WAL does not yet record that this entry is committed.
+    shell.settle()
     assert ticket.done
     restarted = shell.after_crash(started=False)
     assert restarted.machine.lessor.checkpoints

@@ -56,7 +56,8 @@ def test_keepalive_response_matches_protobuf_serialization() -> None:
     shell = Shell()
     service = shell.service
     lease_id = 2**62 + 1
-    for ttl in (30, 9_000_000_000):  # granted again with another TTL, the id has other answers
+    # Grant the same lease id twice with different TTLs. The responses must reflect the current TTL.
+    for ttl in (30, 9_000_000_000):
         grant(shell, lease_id, ttl)
         for _ in range(2):
             shell.put(b"k")
@@ -132,7 +133,7 @@ def test_only_the_leader_revokes_expired_leases() -> None:
     assert shell.machine.lessor.exists(5)
     while not shell.engine.is_leader:
         shell.ticks()
-    # The new leader gives every lease its whole time again, and an election timeout.
+    # The new leader restarts every lease with its full TTL plus an election timeout.
     shell.ticks(25)
     assert shell.machine.lessor.exists(5)
     shell.ticks(6)
@@ -146,7 +147,8 @@ def test_lease_renewal_starts_a_quorum_check_at_once_and_a_later_put_still_wakes
     cluster.settle()
     ticket = leader.renew(5)
     leader.turns()
-    assert cluster.network  # it asks the others whether it still leads
+    # The leader has sent messages to its followers to confirm that it is still the leader.
+    assert cluster.network
     wakes = leader.driver.wakes
     leader.put(b"k")
     assert leader.driver.wakes == wakes + 1
@@ -248,7 +250,8 @@ def test_partitioned_leader_fails_lease_renewals() -> None:
     cluster = Cluster(request_timeout_ticks=30)
     old = cluster.elect()
     cluster.see_through(old.propose(pb.LeaseGrantRequest(ID=5, TTL=3)))
-    assert old.service.renew(5) is None  # not even while it leads: that takes a question to the others
+    # Even a leader cannot renew a lease immediately, because a quorum must first confirm its leadership.
+    assert old.service.renew(5) is None
     cluster.isolate(old.member_id)
     ticket = old.renew(5)
     cluster.see_through(ticket)

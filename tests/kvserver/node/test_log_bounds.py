@@ -58,7 +58,8 @@ def test_wal_size_stays_bounded_across_frequent_restarts(writes: int) -> None:
     shell = Shell(quota_bytes=QUOTA)
     for _ in range(60 // writes):
         overwrite(shell, writes)
-        shell.tick()  # records the commit index
+        # A tick persists the commit index.
+        shell.tick()
         shell.settle()
         shell = shell.after_crash()
     assert wal_bytes(shell) < 4 * 64 * KIB
@@ -68,7 +69,8 @@ def test_snapshots_are_rare_for_a_large_store_and_trim_the_wal_once_it_shrinks()
     shell = Shell(quota_bytes=4 * MIB)
     for number in range(256):
         shell.do(put(b"%d" % number, Random(number).randbytes(VALUE_BYTES)))
-    assert sum(shell.driver.snapshots) < 2 * shell.machine.applied_index  # here an index stands for a size
+    # Each entry adds a key of the same size, so a snapshot's index is proportional to its size.
+    assert sum(shell.driver.snapshots) < 2 * shell.machine.applied_index
     shell.do(pb.DeleteRangeRequest(key=b"\0", range_end=b"\0"))
     overwrite(shell, 30)
     assert wal_bytes(shell) < 3 * 64 * KIB
@@ -137,7 +139,7 @@ def test_long_wal_is_replayed_without_being_held_in_memory(tmp_path: Path) -> No
     assembly.data_dir.wal.close()
     assembly.data_dir.lock.release()
     assert assembly.engine.machine.store.revision == 201
-    assert peak_bytes < 10 * MIB  # of 39 MiB in the log
+    assert peak_bytes < 10 * MIB  # The log contains 39 MiB.
 
 
 def test_follower_briefly_over_quota_while_catching_up_raises_no_nospace_alarm() -> None:
@@ -152,7 +154,8 @@ def test_follower_briefly_over_quota_while_catching_up_raises_no_nospace_alarm()
     while behind.machine.applied_index < leader.machine.applied_index:
         leader.ticks()
         cluster.deliver()
-        while behind.turn() or behind.finish_write():  # no long work, so the removals stay queued
+        # Do not call `engine.work()`, so that the removal of compacted history stays queued.
+        while behind.turn() or behind.finish_write():
             pass
     assert behind.machine.store.size_bytes > QUOTA
     behind.tick()

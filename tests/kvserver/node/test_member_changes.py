@@ -78,7 +78,8 @@ def test_removing_a_member_twice_fails_with_member_not_found() -> None:
 def test_newly_unreachable_member_blocks_additions_but_can_be_removed() -> None:
     cluster, leader = running()
     down = cluster.followers()[0].member_id
-    cluster.isolate(down)  # a moment ago it was still there
+    # The member was reachable until now, so the leader has not yet noticed that it is down.
+    cluster.isolate(down)
     refused = request(leader, VOTER)
     cluster.see_through(refused)
     assert failed(refused, errors.UnhealthyError)
@@ -118,7 +119,7 @@ def test_membership_change_is_retried_with_the_next_leader(change: ConfChange) -
 def test_remaining_member_serves_writes_after_the_leader_removes_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, leader = running(2)
     (other,) = cluster.followers()
-    # The news that the removal is committed get lost, and a leader that was removed does not repeat them.
+    # Drop the messages that announce the commit of the removal. A removed leader does not send them again.
     monkeypatch.setattr(type(leader.engine.transport), "send_soon", lambda link, messages: None)
     ticket = request(leader, removal(leader.member_id))
     while not ticket.done:

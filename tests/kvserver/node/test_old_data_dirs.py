@@ -91,12 +91,14 @@ def test_data_dir_of_an_earlier_release_opens_with_all_its_contents(
     assert expected["removed"]
     snapshots = [name for name in image.files if name.endswith(".snap")]
     assert snapshots
-    if not with_snapshot:  # the log still begins with the first entry: it gives the same state, by every kind of entry
+    if not with_snapshot:
+        # The log still begins with the first entry, so replaying it must give the same state as the snapshot. That
+        # exercises every kind of entry.
         for name in snapshots:
             image = image.without(name)
     member = Opened(image, expected, kept_entries)
     assert member.contents() == expected
-    # It can be written to, and what is written now opens again.
+    # The old data directory accepts new writes, and opens again afterwards.
     member.service.alarm(
         pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=expected["member_id"], alarm=pb.NOSPACE),
         lambda answer: None,

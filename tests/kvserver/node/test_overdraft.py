@@ -27,7 +27,8 @@ def claimed_on_a_full_store(share: float, version: str = "3.7.0+5") -> tuple[She
     assert accepts(shell, txn(put_op(b"claim", bytes(100), SESSION), put_op(b"tries", RECORD)))
     guard = pb.Compare(key=b"claim", target=pb.Compare.CREATE, create_revision=shell.machine.store.revision)
     missing = int((share - shell.engine.space.usage().live) * QUOTA)
-    shell.do(put(b"ballast", bytes(missing)))  # bypasses admission
+    # `shell.do` bypasses the admission check, so this put can exceed the quota.
+    shell.do(put(b"ballast", bytes(missing)))
     shell.ticks(3)
     return shell, guard
 
@@ -64,7 +65,8 @@ def test_nearly_full_store_admits_each_kind_of_txn_only_up_to_its_own_usage_thre
     shell, guard = claimed_on_a_full_store(share)
     message = pb.TxnRequest(compare=[guard] if is_guarded else [], success=operations)
     assert accepts(shell, message) == (share <= highest_share)
-    restarted = shell.after_crash(quota_bytes=1 << 30)  # the log decides, not the flags
+    # Replaying the log must give the same state, even if the member restarts with a larger quota.
+    restarted = shell.after_crash(quota_bytes=1 << 30)
     assert restarted.machine.store.hash_kv() == shell.machine.store.hash_kv()
 
 

@@ -26,7 +26,8 @@ def test_snapshot_starts_after_the_configured_entry_count_and_is_recorded_in_the
         shell.turns()
     order = shell.driver.snapshot
     assert order.index == shell.machine.applied_index >= 30
-    for _ in range(40):  # no second one while it runs, and no marker
+    # While the snapshot is being saved, no second snapshot starts, and no snapshot marker is written to the WAL.
+    for _ in range(40):
         shell.put(b"l")
         shell.turns()
         shell.written()
@@ -169,7 +170,7 @@ def test_in_memory_raft_log_drops_applied_entries_except_a_tail_for_lagging_foll
     shell.settle()
     kept = shell.raft.last_index() - shell.raft.first_index() + 1
     assert kept <= limits.RAFT_LOG_SLACK_ENTRIES + 1
-    # The same in a cluster of two, where the other one may lag.
+    # In a cluster of two, the log keeps a tail of applied entries, because the other member may lag.
     shell.machine.conf_state = type(shell.machine.conf_state)((MEMBER,), (OTHER,))
     shell.engine.is_alone = False
     for number in range(2000):

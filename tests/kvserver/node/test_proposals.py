@@ -24,7 +24,8 @@ def test_pending_proposals_at_the_same_log_index_are_told_apart_by_their_term() 
     proposals = PendingProposals(1)
     proposals.own[102] = FIRST
     proposals.deposed(5)
-    proposals.own[102] = SECOND  # led again, after the entry before was overwritten
+    # The member has become leader again, after another leader overwrote its first entry at this index.
+    proposals.own[102] = SECOND
     proposals.deposed(7)
     assert proposals.find(Entry(5, 102, 0, b"")) is FIRST
     proposals.passed(8)

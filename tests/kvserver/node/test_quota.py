@@ -50,7 +50,8 @@ def accepts(shell: Shell, message: Message, settle: Callable[[], None] | None = 
     """Return whether a write is applied; False if it is rejected for lack of space. No time passes."""
     ticket = submit(shell, message)
     (settle or shell.settle)()
-    if not ticket.done:  # it was rejected together with others in flight, and is retried at the next tick
+    if not ticket.done:
+        # The write was rejected together with other writes in flight, and is retried at the next tick.
         shell.ticks(settled=False)
         (settle or shell.settle)()
     assert isinstance(ticket.result, bytes | errors.NoSpaceError), ticket.result
@@ -161,7 +162,8 @@ def overdue_write(shell: Shell) -> Ticket:
 
 def test_write_waiting_for_compaction_is_told_that_the_store_is_busy_or_stopped() -> None:
     shell = member()
-    shell.machine.store.pin(1)  # as a long read does
+    # Pin the first revision, as a long read does, so that compaction cannot free any space.
+    shell.machine.store.pin(1)
     assert type(overdue_write(shell).result) is errors.TooManyRequestsError
     assert (alarms(shell), shell.engine.space.rejections, shell.engine.space.problems()) == ([], 0, [])
     ticket = submit(shell, put(b"k", bytes(10_000)))
@@ -242,7 +244,8 @@ def test_full_store_rejects_growth_but_admits_leases_small_updates_and_shrinking
     revision = shell.machine.store.revision
     assert accepts(shell, message) == admitted
     assert admitted or shell.machine.store.revision == revision
-    restarted = shell.after_crash(quota_bytes=1 << 30)  # the log decides, not the flags
+    # Replaying the log must give the same state, even if the member restarts with a larger quota.
+    restarted = shell.after_crash(quota_bytes=1 << 30)
     assert restarted.machine.store.hash_kv() == shell.machine.store.hash_kv()
 
 
@@ -269,7 +272,8 @@ def test_leases_count_against_the_quota_and_long_ttls_are_rejected_first() -> No
     short = next(n for n in range(long, 10_000) if not accepts(shell, pb.LeaseGrantRequest(ID=n, TTL=60)))
     assert long * limits.QUOTA_LEASE_BYTES == pytest.approx(0.95 * QUOTA, rel=0.01)
     assert short * limits.QUOTA_LEASE_BYTES == pytest.approx(QUOTA, rel=0.01)
-    assert not accepts(shell, pb.PutRequest(key=b"lock", value=bytes(100), lease=1))  # the reserve is used up
+    # The leases have used up the reserve, so even a small write for a lock is rejected.
+    assert not accepts(shell, pb.PutRequest(key=b"lock", value=bytes(100), lease=1))
     assert accepts(shell, txn(delete_op(b"k")))
 
 
@@ -292,7 +296,8 @@ def test_nospace_alarm_survives_a_restart_and_clears_once_space_is_freed() -> No
     shell = member()
     fill(shell)
     assert alarms(shell) == [pb.NOSPACE]
-    assert shell.machine.alarms(lasting_only=True) == []  # so a backup does not make it permanent
+    # The alarm is not marked as lasting, so a backup does not make it permanent.
+    assert shell.machine.alarms(lasting_only=True) == []
     assert shell.service.healthy(False, frozenset()) == (True, "")
     shell.defragment()
     shell.settle()

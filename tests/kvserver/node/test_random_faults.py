@@ -70,8 +70,9 @@ class History:
 def test_acknowledged_writes_are_applied_exactly_once_under_random_faults(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "RAFT_LOG_SLACK_ENTRIES", 5)  # so that who lags needs a snapshot
-    # Deletions take many steps, and so does loading a state: much happens between them.
+    # Keep the log short, so that a lagging member needs a snapshot.
+    monkeypatch.setattr(limits, "RAFT_LOG_SLACK_ENTRIES", 5)
+    # Make deletions and the loading of snapshots take many steps, so that other events happen between the steps.
     monkeypatch.setattr("kvserver.node.core.state_machine.APPLY_KEYS_AT_ONCE", 1)
     monkeypatch.setattr("kvserver.mvcc.store.SLICE_KEYS", 2)
     monkeypatch.setattr("kvserver.mvcc.snapshot.BLOCK_BYTES", 200)
@@ -101,7 +102,8 @@ def test_acknowledged_writes_are_applied_exactly_once_under_random_faults(
             shell.written()
         elif action < 0.68:
             shell.saved()
-            for _ in range(rng.randrange(20)):  # as much as there is time for, with no turn between
+            # Run a random number of background steps in a row, without a turn of the engine between them.
+            for _ in range(rng.randrange(20)):
                 shell.engine.work()
         elif action < 0.92:
             cluster.deliver(rng.randrange(1, 8))

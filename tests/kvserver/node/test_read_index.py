@@ -36,7 +36,8 @@ def test_follower_read_accepts_a_read_index_response_that_arrives_after_a_retry(
         cluster.tick(2 * limits.READ_RETRY_TICKS)
         newer = follower.read()
         if late:
-            send(late.pop(0))  # older than the last question by now
+            # Deliver a delayed response. The follower has sent a newer read index request in the meantime.
+            send(late.pop(0))
         cluster.settle()
     assert ticket.done
     assert ticket.result is None
@@ -57,7 +58,8 @@ def test_linearizable_read_on_a_sole_voter_waits_for_entries_its_learner_may_hav
     assert output is not None
     assert output.write is not None
     leader.engine.persisted(output.write)
-    leader.engine.ready()  # committed, told to the learner, and not applied here
+    # The put is now committed, and the learner is notified, but the leader has not applied it yet.
+    leader.engine.ready()
     read = leader.read()
     assert not read.done
     cluster.settle()

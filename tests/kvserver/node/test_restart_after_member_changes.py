@@ -16,5 +16,6 @@ def test_restarted_member_applies_and_durably_commits_all_changes_but_the_last()
     assert machine.conf_state.voters == (1, 2)
     assert machine.store.get(b"before") is not None
     assert machine.store.get(b"between") is None
-    # An earlier release goes by the stored commit index alone, so this keeps a downgrade in the same configuration.
+    # The new commit index must be stored, because earlier releases derive the membership from it alone. A downgraded
+    # member then starts with the same configuration.
     assert assemble(Config(data_dir="/data"), fs, Random(0)).data_dir.hard_state == HardState(2, 1, 5)

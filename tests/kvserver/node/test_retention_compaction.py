@@ -94,7 +94,7 @@ def test_history_is_compacted_despite_frequent_leader_changes() -> None:
     cluster, leader = running(auto_compaction_period_seconds=10.0)
     for _ in range(5):
         cluster.see_through(leader.put(b"k"))
-        cluster.tick(30)  # three seconds
+        cluster.tick(30)  # 30 ticks are three seconds.
         moved = Ticket(leader)
         leader.engine.transfer_leadership(cluster.followers()[0].member_id, moved)
         cluster.see_through(moved)

@@ -88,7 +88,8 @@ async def test_second_restore_of_a_backup_starts_at_a_higher_revision_than_the_f
             for config in configs(tmp_path / "data", size)
         ]
         began = time.time()
-        revisions.append(await revision_of(members[:2]))  # a majority is enough
+        # Start only two members, because a majority is enough to bump the revision.
+        revisions.append(await revision_of(members[:2]))
         assert clock_revision(began, 1) <= revisions[-1]
         assert await revision_of(members) == revisions[-1], "neither a restart nor a late member bumps again"
         shutil.rmtree(tmp_path / "data")
@@ -151,7 +152,8 @@ async def test_restored_server_does_not_start_until_the_wall_clock_is_set(
     starting = asyncio.create_task(waiting.start())
     await eventually(lambda: "the restore is not finished: this machine's clock says 1970" in caplog.text)
     assert not starting.done()
-    starting.cancel()  # the bump is still due after a restart
+    # Interrupt the start. The next start must still bump the revision.
+    starting.cancel()
     await asyncio.wait([starting])
     clock.return_value = 1_800_000_000.0
     async with Server(config) as server, Client(server.client_url, timeout=SECONDS_MAX) as kv:

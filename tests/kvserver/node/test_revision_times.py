@@ -176,7 +176,8 @@ async def test_compaction_retention_counts_the_time_before_a_restart(tmp_path: P
         member = ClockedMember(server, kv, tmp_path / "backdated")
         member.restart(owner=server._assembly.data_dir.pairing.random_id)
         await member.sample_at(*(int(time.time()) - hours * 3600 for hours in (100, 80, 60, 1)))
-        await kv.maintenance.defragment()  # so that the next start knows that these writes are committed
+        # Defragmenting saves a snapshot, so the next start knows that these writes are committed.
+        await kv.maintenance.defragment()
     member.path.replace(tmp_path / "member" / "times")
     async with Server(config) as server, asyncio.timeout(60):
         store = server._assembly.engine.machine.store

@@ -266,7 +266,8 @@ async def test_cancelled_backup_ends_while_the_volume_hangs_and_cleans_up_later(
     await eventually(lambda: hang.threads)
     making.cancel()
     await eventually(making.cancelled)
-    assert hang.threads[0].daemon  # otherwise the process could not exit
+    # The hanging thread must be a daemon, or it would prevent the process from exiting.
+    assert hang.threads[0].daemon
     hang.release()
     assert names(tmp_path) == []
 

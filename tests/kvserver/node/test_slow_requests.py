@@ -164,7 +164,8 @@ async def test_slow_request_log_attributes_time_to_unresponsive_members() -> Non
                 put = asyncio.create_task(kv.put("slow", "v"))
                 while not (await scrape(asked.client_url))["etcd_server_proposals_pending"]:
                     assert not put.done()
-                await asyncio.sleep(0.4)  # the delay itself
+                # This sleep is not synchronisation: it is the delay that makes the request slow.
+                await asyncio.sleep(0.4)
             finally:
                 os.kill(other.pid, signal.SIGCONT)
             await put
@@ -209,14 +210,16 @@ async def test_same_requests_produce_the_same_metric_series_as_on_etcd() -> None
                 await kv.compact(2)
                 await kv.rpc.auth.user_add(AuthUserAddRequest(name="ada", password="secret"))
                 await kv.maintenance.status()
-            await scrape(server.client_url)  # a scrape must not count anything twice
+            # Scrape twice, to check that scraping does not count any request again.
+            await scrape(server.client_url)
             after = await scrape(server.client_url)
         assert [value for name, value in after.items() if name.startswith("etcd_network_known_peers")] == [1]
         found.append(
             {
                 name: value - before.get(name, 0) if "request_duration_seconds_count" in name else None
                 for name, value in after.items()
-                if name.startswith(families) and 'type="Cluster' not in name  # what etcd proposes by itself
+                # Ignore the requests of the `Cluster...` types, which etcd proposes on its own.
+                if name.startswith(families) and 'type="Cluster' not in name
             }
         )
     assert found[0] == found[1]

@@ -52,7 +52,8 @@ def test_snapshot_install_survives_a_crash_at_every_step() -> None:
         leader, behind = lagging(cluster)
         while not cluster.snapshots_sent:
             cluster.creep()
-        # The member has it and did nothing yet: let it take so many steps, and crash.
+        # The lagging member has received the snapshot, but has not processed it. Let it take `steps` steps, and crash
+        # it.
         for _ in range(steps):
             if not (behind.turn() or behind.written() or behind.engine.work()):
                 finished = True
@@ -128,11 +129,12 @@ def test_leader_keeps_the_log_during_a_snapshot_transfer() -> None:
     arrive = take_stream(cluster)
     write_without(cluster, behind, leader, 2 * (SETTINGS.snapshot_catchup_entries + RAFT_LOG_SLACK_ENTRIES))
     arrive()
-    write_without(cluster, behind, leader, 10)  # the leader knows that it arrived, and heard nothing of the member yet
+    # The leader now knows that the snapshot has arrived, but has not yet had a response from the member.
+    write_without(cluster, behind, leader, 10)
     cluster.until(lambda: behind.machine.applied_index == leader.machine.applied_index)
     assert cluster.snapshots_sent == 1
     cluster.check_equal()
-    # It has caught up: nothing is kept for it any more.
+    # The member has caught up, so the leader no longer keeps extra log entries for it.
     write(cluster, leader, 2 * RAFT_LOG_SLACK_ENTRIES)
     kept = leader.raft.last_index() - leader.raft.first_index()
     assert kept <= SETTINGS.snapshot_catchup_entries + RAFT_LOG_SLACK_ENTRIES + 1
@@ -166,17 +168,20 @@ def test_follower_that_gets_a_snapshot_midway_through_a_large_delete_converges_w
             shell.settle(work=shell is not behind)
         if not cluster.deliver():
             leader.ticks()
-    behind.settle(work=False)  # it has begun to delete, and not applied what follows
+    # The lagging member has begun the deletion, and has not applied the entries that follow it.
+    behind.settle(work=False)
     assert behind.machine.applied_index < behind.raft.commit_index
     write_without(cluster, behind, leader, 400)
-    cluster.network = [item for item in cluster.network if behind.member_id not in item[:2]]  # they were lost
+    # Drop all messages in flight to and from the lagging member.
+    cluster.network = [item for item in cluster.network if behind.member_id not in item[:2]]
     while not cluster.snapshots_sent:
         behind.settle(work=False)
         leader.settle()
         if not cluster.deliver(1):
             leader.ticks(settled=False)
     behind.settle(work=False)
-    while behind.engine.work():  # there is time for much of it before the next turn
+    # Run all pending background work before the member's next turn.
+    while behind.engine.work():
         pass
     cluster.until(lambda: behind.machine.applied_index == leader.machine.applied_index)
     cluster.check_equal()

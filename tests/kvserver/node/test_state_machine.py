@@ -123,7 +123,8 @@ def test_state_machines_that_applied_the_same_entries_have_identical_snapshots(
 ) -> None:
     """One has the parsed requests, one has the log alone, one leads, one has no clients, one was restored from a
     snapshot on the way, and one starts from its log."""
-    if seed % 2:  # those that have the log alone take every txn apart in steps
+    if seed % 2:
+        # Make the state machines that get only the log entry, and no parsed request, decode every txn in steps.
         monkeypatch.setattr("kvserver.mvcc.txn.TXN_BYTES_AT_ONCE", 0)
         monkeypatch.setattr("kvserver.mvcc.txn.APPLY_KEYS_AT_ONCE", 0)
         monkeypatch.setattr("kvserver.mvcc.txn.SLICE_OPERATIONS", 1)
@@ -154,7 +155,8 @@ def test_state_machines_that_applied_the_same_entries_have_identical_snapshots(
     for other in (follower, unasked, restored, started):
         assert other.store.hash_kv() == proposer.store.hash_kv()
         assert list(other.snapshot()) == list(proposer.snapshot())
-    assert proposer.store.revision > 60  # alarms refuse a part of it
+    # The bound is low because alarms reject some of the random requests.
+    assert proposer.store.revision > 60
 
 
 @pytest.mark.parametrize("nested", [False, True])

@@ -64,7 +64,8 @@ def test_restored_data_dir_rejects_the_wal_of_the_old_cluster(marked: bool, own:
 
 @either_release
 def test_second_restore_of_a_backup_rejects_the_wal_of_the_first(marked: bool) -> None:
-    # Unlike a single server, the members of a cluster get the same ids each time, so only the marks differ.
+    # Unlike a single server, the members of a cluster get the same ids at each restore. So only the marks that pair a
+    # data directory with its WAL differ.
     members = "default=http://localhost:2380,other=http://localhost:2382"
     start("old", "disk", marked=marked, initial_snapshot="backup.db", initial_cluster=members)
     make_data_dir(OsFileSystem(), Config(data_dir="new", initial_cluster=members), InitialSnapshot("backup.db"))

@@ -23,7 +23,8 @@ def _quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_second_process_with_a_members_id_is_a_duplicate_only_if_the_first_still_answers_pings() -> None:
     incumbent = Incumbent("a")
     assert incumbent.judge("b", 10) is Verdict.RETRY
-    incumbent.answered(sent_at=9)  # its last words
+    # This ping was sent before "b" first connected, so its response does not prove that "a" is still alive.
+    incumbent.answered(sent_at=9)
     assert incumbent.judge("b", 1000) is Verdict.RETRY
     incumbent.answered(sent_at=11)
     assert [incumbent.judge(one, 1001) for one in "abc"] == [Verdict.ADMIT, Verdict.DUPLICATE, Verdict.RETRY]
@@ -70,7 +71,9 @@ async def test_cloned_member_is_fenced_and_never_displaces_the_original() -> Non
         with pytest.raises(UnreachableError, match="still connected to another process"):
             await upgrade(one.url, MESSAGES_PATH, Identity(CLUSTER, 2, (), "other").headers(1), one.credentials)
         clone = Member(2)
-        clone.witnessed[1] = Acknowledged(9, True, 99)  # of a clone of member 1, if the whole cluster was copied
+        # If the whole cluster was copied, the clone reports the state of a copy of member 1. The real member 1 must
+        # ignore that report.
+        clone.witnessed[1] = Acknowledged(9, True, 99)
         clone.start(one)
         try:
             await eventually(lambda: clone.fenced)
@@ -87,7 +90,8 @@ async def test_cloned_member_is_fenced_and_never_displaces_the_original() -> Non
 @pytest.mark.asyncio
 async def test_cloned_member_admitted_first_is_fenced_once_the_original_is_reached() -> None:
     one, original, clone = Member(1), Member(2), Member(2)
-    clone.identity = clone.identity._replace(peer_urls=(url_of(free_port()),))  # it is never reached
+    # The clone advertises a port on which nothing listens, so its peer can never dial it.
+    clone.identity = clone.identity._replace(peer_urls=(url_of(free_port()),))
     try:
         one.start(original)
         clone.start(one)

@@ -99,7 +99,8 @@ async def reset_while_waiting(member: Member) -> None:
 
 
 async def rejected(member: Member) -> None:
-    await dial_until_it_fails(member, member.url)  # it is not member 9
+    # The dial is meant for member 9, so the member at this URL rejects it.
+    await dial_until_it_fails(member, member.url)
 
 
 async def page(member: Member) -> None:
@@ -169,7 +170,8 @@ def test_lost_connections_between_members_leave_no_garbage() -> None:
 
 @pytest.mark.parametrize("ending", ["complete", "declined", "interrupted"])
 def test_snapshot_transfer_leaves_no_garbage(ending: str, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.ERROR, "kvserver.peer")  # pytest would keep a warning's error, and with it the stream
+    # Suppress warnings, because pytest would keep a logged exception alive, and that exception references the stream.
+    caplog.set_level(logging.ERROR, "kvserver.peer")
 
     async def main() -> None:
         async with cluster() as (one, two):
@@ -203,7 +205,8 @@ def test_join_channel_leaves_no_garbage(tmp_path: Path) -> None:
 
     def reset(server: socket.socket) -> None:
         with server.accept()[0] as accepted:
-            accepted.recv(1)  # closing with the rest of the greeting unread resets the connection
+            # Read only one byte. Closing a socket that has unread data resets the connection.
+            accepted.recv(1)
 
     async def main() -> None:
         channel = ChannelServer(tmp_path, lambda: [token.verifier()], answer)

@@ -101,7 +101,8 @@ def test_message_encoder_reuses_the_encoding_of_identical_entries(monkeypatch: p
 @given(messages(), st.data())
 def test_flipped_bit_in_a_peer_frame_raises_peer_protocol_error(message: Message, data: st.DataObject) -> None:
     frame = bytearray(MessageEncoder().encode(message))
-    bit = data.draw(st.integers(8 * 4, 8 * len(frame) - 1))  # behind the length, which decides how much is awaited
+    # Skip the four bytes of the length field, because a corrupt length could make the reader wait for more data.
+    bit = data.draw(st.integers(8 * 4, 8 * len(frame) - 1))
     frame[bit // 8] ^= 1 << bit % 8
     with pytest.raises(PeerProtocolError):
         FrameReader().feed(bytes(frame))
@@ -117,7 +118,7 @@ def test_truncated_peer_message_is_rejected_or_decodes_to_a_prefix_of_its_entrie
         shorter = codec.decode_message(payload[:cut], 1, 2)
     except PeerProtocolError:
         return
-    # Records of entries stand one after the other: cut between two of them, what is left is a message of its own.
+    # Entries are encoded one after another, so a payload that is cut between two entries is a valid, shorter message.
     assert len(shorter.entries) < len(message.entries)
     assert shorter.entries == message.entries[: len(shorter.entries)]
 
@@ -133,7 +134,8 @@ def test_random_payloads_decode_or_raise_peer_protocol_error(payload: bytes) -> 
         try:
             read()
         except PeerProtocolError:
-            pass  # any other error would fail the test
+            # Only this error is acceptable. Any other exception fails the test.
+            pass
 
 
 def test_frame_reader_rejects_an_oversized_frame_from_its_header_alone() -> None:

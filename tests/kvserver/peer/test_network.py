@@ -110,7 +110,8 @@ async def test_peer_connection_survives_an_update_to_a_wrong_url_and_a_restart_o
         again.start(one)
         try:
             await connected(one, again)
-            one.network.set_peers({2: (again.url,)})  # the update that mends it
+            # This update corrects the peer's URL.
+            one.network.set_peers({2: (again.url,)})
             one.network.send([append(one, again, 2, b"found")])
             await eventually(lambda: again.messages)
         finally:
@@ -289,7 +290,8 @@ async def test_peer_missing_from_the_member_list_is_reachable_at_the_url_that_it
         old.start()
         new.start(old)
         await eventually(lambda: is_up(old, new))
-        old.network.set_peers({})  # a change that does not concern it
+        # An update of the member list that does not mention the new member must not make it unreachable.
+        old.network.set_peers({})
         old.network.send([append(old, new, 1, b"welcome")])
         await eventually(lambda: new.messages)
     finally:
@@ -357,7 +359,9 @@ async def test_peer_connection_that_does_not_answer_pings_is_redialled(monkeypat
                 while dials < 2:
                     sock, _ = await loop.sock_accept(silent)
                     socks.append(sock)
-                    if MESSAGES_PATH.encode() in await loop.sock_recv(sock, 65536):  # not the urgent connection
+                    # Count only the dials of the main message connection, and ignore those of the connection for urgent
+                    # messages.
+                    if MESSAGES_PATH.encode() in await loop.sock_recv(sock, 65536):
                         dials += 1
                         await loop.sock_sendall(sock, b"HTTP/1.1 101 Switching Protocols\r\n\r\n")
         finally:
@@ -413,7 +417,8 @@ async def test_commit_index_update_is_piggybacked_on_the_next_append_or_sent_aft
         assert two.messages == [news]
         one.network.send_soon([news])
         one.network.send([append(one, two, 6, b"more")])
-        await asyncio.sleep(2 * limits.PEER_COMMIT_NOTIFY_SECONDS)  # it would go out now
+        # Wait until the delayed commit index update would have been sent, had the append not replaced it.
+        await asyncio.sleep(2 * limits.PEER_COMMIT_NOTIFY_SECONDS)
         one.network.send([Message(MessageType.HEARTBEAT, 2, 1, 1)])
         await eventually(lambda: two.messages[-1].type is MessageType.HEARTBEAT)
         assert [message.type for message in two.messages[1:]] == [MessageType.APPEND, MessageType.HEARTBEAT]
@@ -427,7 +432,8 @@ async def test_delayed_commit_index_update_is_not_sent_early_by_the_timer_of_a_p
         stopped_clock = Mock(wraps=loop, time=Mock(return_value=loop.time()))
         with patch.object(one.network, "_loop", stopped_clock):
             one.network.send_soon([news])
-            one.network._send_commit_updates()  # the time of earlier news is over, which went along with entries
+            # Simulate the timer of an earlier commit index update, which was already sent together with entries.
+            one.network._send_commit_updates()
         one.network.send([Message(MessageType.HEARTBEAT, 2, 1, 1)])
         await eventually(lambda: len(two.messages) == 2)
         assert [message.type for message in two.messages] == [MessageType.HEARTBEAT, MessageType.APPEND]
@@ -460,7 +466,8 @@ async def test_peer_network_redials_after_any_dial_failure(mishap: str, monkeypa
         monkeypatch.setattr(module, name, original)
         result = await original(*arguments, **options)
         stream = result if module is IOStream else result.stream
-        stream.close()  # as Tornado does when the other side closes before the caller is woken
+        # Tornado closes the stream like this if the peer disconnects before the awaiting caller resumes.
+        stream.close()
         if mishap == "a defect":
             raise KeyError(mishap)
         return result
@@ -477,7 +484,8 @@ async def test_only_the_receipt_of_a_forwarded_write_is_delayed(monkeypatch: pyt
     pending = []
     async with cluster() as (one, two):
         monkeypatch.setattr(two, "answer", lambda member_id, kind, payload, done: pending.append(done))
-        for _ in range(2):  # A receipt must not be sent again with the next one.
+        # The second round checks that the receipt of the first round is not sent again.
+        for _ in range(2):
             results.clear()
             pending.clear()
             for kind in (leader_calls.PROPOSE, leader_calls.PROPOSE, leader_calls.MEMBER_CHANGE):

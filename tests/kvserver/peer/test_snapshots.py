@@ -33,7 +33,8 @@ async def test_snapshot_transfer_arrives_intact_and_does_not_block_peer_messages
         done: list[bool] = []
         one.network.send_snapshot(message, iter(chunks), done.append)
         await eventually(lambda: two.takers)
-        for index in range(1, 6):  # the disk stands still, the messages do not
+        # While the snapshot transfer is stalled on the receiver's disk, Raft messages must still arrive.
+        for index in range(1, 6):
             one.network.send([append(one, two, index, b"beside")])
             await eventually(lambda index=index: len(two.messages) == index)
         assert not done
@@ -86,7 +87,8 @@ async def test_incomplete_snapshot_transfer_is_aborted_and_not_installed(ending:
 async def test_snapshot_is_sent_to_the_reachable_peer_url() -> None:
     async with cluster() as (one, two):
         with socket.socket() as nobody:
-            nobody.bind(("127.0.0.1", 0))  # and does not listen
+            # The socket is bound but does not listen, so connections to its port are refused.
+            nobody.bind(("127.0.0.1", 0))
             one.network.set_peers({2: (url_of(nobody.getsockname()[1]), two.url)})
             await eventually(lambda: is_up(one, two))
             done: list[bool] = []

@@ -100,7 +100,8 @@ async def test_peer_connection_switches_from_http_to_https_on_the_same_port(
         stack.push_async_callback(one.network.stop)
         await connected(one, two)
         port = int(two.url.rpartition(":")[2])
-        one.network.set_peers({2: (url_of(port),)})  # "member update", before the member itself has changed
+        # Simulate `member update` with the new URL, before the member itself has switched to that URL.
+        one.network.set_peers({2: (url_of(port),)})
         await eventually(lambda: f"is not reachable at {url_of(port)} yet" in caplog.text)
         one.network.send([append(one, two, 1, b"still plain")])
         await eventually(lambda: two.messages)

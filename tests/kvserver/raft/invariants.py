@@ -96,14 +96,15 @@ class Invariants:
             before = view.seen
             self.ensure(all(a >= b for a, b in zip(seen, before, strict=True)), "term, commit or applied go back")
             view.seen = seen
-            # A leader may have dropped in the same step what it found committed, and resigned if that was its removal;
-            # a follower, only a leader's snapshot.
+            # In a single step, a leader can commit entries, compact them, and step down if it committed its own
+            # removal. So check the compacted entries of a leader too. A follower skips uncommitted entries only when it
+            # installs a snapshot, so its compacted entries are not checked.
             led = node.role is Role.LEADER or view.last_as_leader[0] == node.term
             known = min(log.offset, view.offset + len(view.entries) + 1)
             for index in range(before[1] + 1 if led else log.offset + 1, known):
                 self._commit_is(node, index, view.entries[index - view.offset - 1].term)
-            # What a member alone appended, committed and dropped in one step was never seen here. It shows again when
-            # that member starts from its disk.
+            # A sole voter can append, commit and compact entries in one step, so this checker never sees them in its
+            # log. Record them as committed, because they reappear when the member restarts from its disk.
             for index in range(known, log.offset if led else 0):
                 if index not in self.committed:
                     self._commit_is(node, index, node.term)
@@ -114,7 +115,8 @@ class Invariants:
             and log.stable <= log.handed_stable <= log.last
         ):
             self.ensure(False, "the marks are out of order")
-        if view.offset != log.offset or view.entries != log.entries:  # equal means identical, and is quick to tell
+        # Check the log only if it has changed. The comparison is fast, because unchanged entries are the same objects.
+        if view.offset != log.offset or view.entries != log.entries:
             self._check_log(node, view)
         if log.conf_change_index > log.commit:
             uncommitted = [entry.index for entry in log.entries[log.commit - log.offset :] if entry.type]
@@ -131,7 +133,8 @@ class Invariants:
             return
         self.committed[index] = (term, node.term)
         self.commit_max = max(self.commit_max, index)
-        # (One that committed its own removal leads no longer at the end of that step.)
+        # A leader that committed its own removal has stepped down by the end of that step, but still counts as the
+        # leader.
         leads = node.role is Role.LEADER or self._views[node.id].last_as_leader[0] == node.term
         self.ensure(leads, f"entry {index} is committed first at a member that does not lead")
         states, holders = self._quorum_of(node, index, term)

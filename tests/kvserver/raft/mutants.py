@@ -68,7 +68,8 @@ class AcknowledgesEarly(RawNode):
     def _promise(self, kind: MessageType, to_id: int, **fields: object) -> None:  # type: ignore[override]
         super()._promise(kind, to_id, **fields)  # type: ignore[arg-type]
         if kind is MessageType.APPEND_RESPONSE and not self._after_persist[-1].reject:
-            # Disguised as a heartbeat's answer, since an early acknowledgement as such is refused by the harness.
+            # Disguise the early acknowledgement as a heartbeat response, because the harness would reject an append
+            # response that is sent before its entries are persisted.
             message = self._after_persist.pop()
             self._messages.append(replace(message, type=MessageType.HEARTBEAT_RESPONSE, context=b""))
 

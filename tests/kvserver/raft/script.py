@@ -393,7 +393,8 @@ def describe_message(message: Message) -> str:
         parts.append(f"term={message.term}")
     if message.type in (MessageType.APPEND, MessageType.VOTE, MessageType.PRE_VOTE):
         parts.append(f"after={message.index}/{message.log_term}")
-    elif message.index and message.type is not MessageType.HEARTBEAT:  # that one is only witnessed
+    # Omit a heartbeat's index, which serves only to detect rolled-back disks.
+    elif message.index and message.type is not MessageType.HEARTBEAT:
         parts.append(f"index={message.index}")
     if message.commit:
         parts.append(f"commit={message.commit}")

@@ -241,7 +241,9 @@ class Simulation:
         draw = rng.random()
         member = self.members[rng.randrange(1, options.members + 1)]
         if member.node is not None and member.node.is_leader and member.node.commit_index < self.invariants.commit_max:
-            self.read(member)  # A leader that is behind rarely lasts long enough for a random read to reach it.
+            # Read from a stale leader immediately, because it rarely stays leader long enough for a random read to
+            # reach it.
+            self.read(member)
         if member.node is None:
             if draw < 0.02:
                 self.start(member)
@@ -380,17 +382,22 @@ class Simulation:
         ids = list(self.members)
         self.cut.clear()
         kind = rng.randrange(6)
-        if kind == 0:  # one cut off
+        if kind == 0:
+            # Isolate one member.
             self.cut = {(a, b) for a in ids for b in ids if a != b and member.id in (a, b)}
-        elif kind == 1:  # halves
+        elif kind == 1:
+            # Split the cluster into two halves.
             half = set(rng.sample(ids, len(ids) // 2))
             self.cut = {(a, b) for a in ids for b in ids if (a in half) != (b in half)}
-        elif kind == 2:  # ring
+        elif kind == 2:
+            # Form a ring, in which each member reaches only its two neighbours.
             size = len(ids)
             self.cut = {(a, b) for a in ids for b in ids if a != b and (a - b) % size not in (1, size - 1)}
-        elif kind == 3:  # one way
+        elif kind == 3:
+            # Drop only the messages that one member sends.
             self.cut = {(a, b) for a in ids for b in ids if a != b and a == member.id}
-        elif kind == 4:  # some links
+        elif kind == 4:
+            # Cut random links.
             self.cut = {(a, b) for a in ids for b in ids if a != b and rng.random() < 0.3}
         self.note("partition", kind, len(self.cut))
 
@@ -424,7 +431,7 @@ class Simulation:
     def change_membership(self, member: Member) -> None:
         node, rng = member.node, self.rng
         assert node is not None
-        # Mostly at a leader: elsewhere nothing comes of the wish.
+        # Usually send the change to a leader, because other members reject it.
         leaders = [other.node for other in self.members.values() if other.node and other.node.is_leader]
         if leaders and rng.random() < 0.8:
             node = rng.choice(leaders)
@@ -513,7 +520,8 @@ class Simulation:
                 self.invariants.granted(member.id, message.term, member.id)
             self.network.append(message)
         node.persisted(ready)
-        node.write_bytes_max = self.options.write_bytes_max  # not earlier, because a bootstrap is one write
+        # Limit the write size only after the first write, because a bootstrap must be persisted in a single write.
+        node.write_bytes_max = self.options.write_bytes_max
         if ready.snapshot is not None:
             self.apply(member)
             if ready.snapshot.index > member.applied:
@@ -547,7 +555,9 @@ class Simulation:
             for change in changes:
                 node.apply_conf_change(change)
             node.applied_to(member.applied)
-        if node.log.applied >= node.log.offset:  # else a newer snapshot came in, its configuration is in force
+        # Skip the check while a newer snapshot waits to be applied, because the node already uses that snapshot's
+        # configuration.
+        if node.log.applied >= node.log.offset:
             self.ensure(node.conf_state == self.conf_at(member.applied), "a member acts on another configuration")
 
     def conf_at(self, applied: int) -> ConfState:
@@ -569,7 +579,8 @@ class Simulation:
 
     def quorum_of(self, node: RawNode, index: int, term: int) -> tuple[list[ConfState], dict[int, bool]]:
         holders = {other.id: other.disk.holds(index, term) for other in self.members.values()}
-        # By the configuration that the log says is in force; bootstrapped members act on the founding one before.
+        # The quorum normally follows from the applied configuration. For the bootstrap entries, members already use the
+        # initial configuration before they have applied it.
         if self.options.bootstrap and index <= 4:
             return [node.conf_state], holders
         return [self.conf_at(self.members[node.id].applied)], holders
@@ -587,7 +598,7 @@ class Simulation:
         for member in self.members.values():
             if member.node is None:
                 self.start(member)
-        # Nothing new is proposed at first: what was lost has to be noticed without that.
+        # Propose nothing at first, because the leader must detect lost messages without the help of new entries.
         phase = target = target_term = 0
         for ticks in range(ticks_max):
             self.calm_tick()

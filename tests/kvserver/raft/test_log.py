@@ -27,14 +27,14 @@ def terms_of(log: RaftLog) -> list[int]:
 @pytest.mark.parametrize(
     ("index", "term", "sent", "last_new", "terms"),
     [
-        (3, 3, [], 3, [1, 2, 3]),  # nothing new
-        (3, 3, [4], 4, [1, 2, 3, 4]),  # follows
-        (2, 2, [4], 3, [1, 2, 4]),  # overwrites
-        (1, 1, [2, 3, 3], 4, [1, 2, 3, 3]),  # overlaps without contradiction
-        (1, 1, [2], 2, [1, 2, 3]),  # an old append drops nothing (paper 5.3: only on conflict)
-        (0, 0, [1, 3], 2, [1, 3]),  # from the beginning
-        (3, 2, [4], None, [1, 2, 3]),  # another entry before
-        (5, 3, [4], None, [1, 2, 3]),  # a gap
+        (3, 3, [], 3, [1, 2, 3]),  # The append contains no entries.
+        (3, 3, [4], 4, [1, 2, 3, 4]),  # The new entry follows the last one.
+        (2, 2, [4], 3, [1, 2, 4]),  # The new entry overwrites a conflicting one.
+        (1, 1, [2, 3, 3], 4, [1, 2, 3, 3]),  # The entries overlap the log without a conflict.
+        (1, 1, [2], 2, [1, 2, 3]),  # A stale append truncates nothing (Raft paper, section 5.3).
+        (0, 0, [1, 3], 2, [1, 3]),  # The append starts at the beginning of the log.
+        (3, 2, [4], None, [1, 2, 3]),  # The term of the preceding entry does not match.
+        (5, 3, [4], None, [1, 2, 3]),  # The append would leave a gap.
     ],
 )
 def test_raft_log_maybe_append_appends_truncates_conflicts_or_rejects_a_mismatch(
@@ -73,7 +73,8 @@ def test_raft_log_does_not_mark_entries_stable_that_were_overwritten_during_the_
     log = log_of()
     log.append(entries(1, 1, 1, 1))
     assert len(log.take_unstable()) == 3
-    log.maybe_append(1, 1, entries(2, 2))  # meanwhile
+    # Overwrite the entries from index 2 while the write is in flight.
+    log.maybe_append(1, 1, entries(2, 2))
     log.persisted()
     assert log.stable == 1  # the first entry was not overwritten
     assert [entry.term for entry in log.take_unstable()] == [2]
@@ -134,7 +135,8 @@ def test_raft_log_restore_holds_back_later_entries_until_the_snapshot_is_applied
     assert log.committed_limit() == 5
     log.snapshot = None
     log.persisted()
-    assert log.committed_limit() == 5  # durable, but not loaded
+    # The snapshot is durable but not yet applied, so the entry after it is still withheld.
+    assert log.committed_limit() == 5
     log.applied_to(5)
     assert log.committed_limit() == 6
 

@@ -18,7 +18,7 @@ SCRIPTS = Path(__file__).parent / "scripts"
 @pytest.mark.parametrize(
     ("script", "mutant"),
     [
-        ("figure_8", "commits entries of earlier terms by counting"),  # paper 5.4.2, figure 8
+        ("figure_8", "commits entries of earlier terms by counting"),  # Raft paper 5.4.2, figure 8
         ("read_late_answer", "confirms reads by answers to an earlier round"),  # thesis 6.4
         ("read_index", "answers reads without confirming its leadership"),  # thesis 6.4
         ("read_before_commit_in_term", "answers reads before it committed an entry of its term"),  # thesis 6.4, step 1
@@ -32,6 +32,7 @@ def test_each_raft_paper_scenario_detects_its_deliberately_injected_bug(script: 
     text = (SCRIPTS / f"{script}.txt").read_text()
     try:
         outcome = Script(MUTANTS[mutant]).run(text)
-    except Exception as error:  # it may also break down
+    except Exception as error:
+        # A crash of the mutant also counts as detecting its bug.
         outcome = repr(error)
     assert outcome != text

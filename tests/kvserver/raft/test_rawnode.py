@@ -121,7 +121,7 @@ def test_restarted_raft_node_resumes_from_its_hard_state_snapshot_and_log() -> N
     assert (node.term, node.commit_index, node.applied_index, node.first_index(), node.last_index()) == (4, 7, 5, 6, 8)
     assert [entry.data for entry in settle(node)] == [b"six", b"seven"]
     node.campaign()
-    # Entry 8 is committed by the first entry of the new term, not by itself (paper 5.4.2).
+    # Entry 8 is from an earlier term, so it commits only with the first entry of the new term (Raft paper, 5.4.2).
     assert [(entry.index, entry.term) for entry in settle(node)] == [(8, 4), (9, 5)]
     assert node.propose(b"x") == 10
 
@@ -186,7 +186,8 @@ def test_raft_leader_rejects_proposals_above_the_uncommitted_byte_limit_until_en
     with pytest.raises(UncommittedLimitError):
         node.propose_batch([b".", b"."])
     settle(node)
-    assert node.propose(b"." * 1000) == 4  # alone, whatever its size
+    # When nothing else is uncommitted, a proposal is accepted whatever its size.
+    assert node.propose(b"." * 1000) == 4
     with pytest.raises(UncommittedLimitError):
         node.propose(b".")
     settle(node)
@@ -339,7 +340,8 @@ def test_invariant_checker_tracks_entries_committed_and_compacted_in_one_step() 
 def test_only_a_heartbeat_that_stays_behind_the_appends_triggers_a_retransmission(may_overtake: bool) -> None:
     node = make(InitialState(snapshot=Snapshot(0, 0, ConfState(voters=(1,), learners=(2,)))))
     node.campaign()
-    settle(node)  # the first append to the learner is unanswered
+    # This sends the first append to the learner, which does not respond to it.
+    settle(node)
     node.step(Message(MessageType.HEARTBEAT_RESPONSE, 1, 2, node.term, force=may_overtake))
     ready = node.ready()
     sent = [message.type for message in ready.messages] if ready else []

@@ -98,7 +98,8 @@ def test_leader_rejects_a_membership_change_until_the_previous_one_is_applied(is
     with pytest.raises(ConfChangePendingError):
         leader.propose_conf_change(second)
     acknowledge(leader, 2)
-    with pytest.raises(ConfChangePendingError):  # committed, but not applied
+    # The first change is now committed but not yet applied, so it still blocks the second.
+    with pytest.raises(ConfChangePendingError):
         leader.propose_conf_change(second)
     sent(leader)
     assert leader.propose_conf_change(second) == 3
@@ -129,7 +130,8 @@ def test_reelected_leader_has_no_transfer_reads_or_progress_of_its_earlier_term(
     assert (leader.lead_transferee, leader.is_unheard, leader.status().progress[2].match) == (0, False, 0)
     assert not leader.has_committed_in_term
     acknowledge(leader, 2)
-    assert sent(leader, MessageType.HEARTBEAT) == []  # no read round begins
+    # The reads of the earlier term were dropped, so no heartbeats are sent to confirm them.
+    assert sent(leader, MessageType.HEARTBEAT) == []
     assert leader.propose(b"x") == 3
 
 
@@ -339,7 +341,8 @@ def test_follower_answers_what_it_has_compacted_with_its_commit_index(stale: Mes
     follower.step(Message(MessageType.HEARTBEAT, 1, 2, 1, commit=2))
     sent(follower)
     follower.compact(2)
-    follower.step(Message(MessageType.SNAPSHOT, 1, 2, 1))  # without a snapshot, which is ignored
+    # The follower ignores a snapshot message that contains no snapshot.
+    follower.step(Message(MessageType.SNAPSHOT, 1, 2, 1))
     follower.step(stale)
     assert [(one.index, one.reject) for one in sent(follower, MessageType.APPEND_RESPONSE)] == [(2, False)]
     assert (follower.last_index(), follower.conf_state) == (2, VOTERS)

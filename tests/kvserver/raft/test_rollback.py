@@ -122,7 +122,8 @@ def test_a_candidate_that_lacks_a_committed_entry_does_not_count_its_own_vote(
     candidate.check_acknowledged(1, witness.acknowledged_by(2))
     candidate.campaign()
     settle(candidate)
-    candidate.step(Message(MessageType.VOTE_RESPONSE, 2, 3, 4))  # of a member that lags and cannot reach the witness
+    # This vote comes from member 3, which lags and cannot reach the witness.
+    candidate.step(Message(MessageType.VOTE_RESPONSE, 2, 3, 4))
     assert candidate.is_leader == is_elected
 
 

@@ -46,7 +46,7 @@ def test_raft_invariants_hold_under_random_faults_and_the_cluster_recovers(group
         for kind, count in simulation.counts.items():
             counts[kind] = counts.get(kind, 0) + count
     runs = len(range(FIRST + group, FIRST + COUNT, GROUPS))
-    # A storm in which nothing happens proves nothing.
+    # Check that each kind of event really happened, because a simulation without them would prove nothing.
     for kind, per_run in (
         ("leader", 2),
         ("deliver", 200),

@@ -15,7 +15,8 @@ def test_raft_leader_pauses_appends_to_a_probed_follower_until_it_responds() -> 
     assert not one.is_paused(10, 1000)
     one.sent(6, 2, 10)
     assert one.is_paused(10, 1000)
-    assert one.next == 5  # where the logs match is not known: nothing is assumed to have arrived
+    # While probing, the leader does not know where the logs match, so sending entries does not advance `next`.
+    assert one.next == 5
     assert one.maybe_update(6)
     assert (one.match, one.next) == (6, 7)
     assert not one.is_paused(10, 1000)
@@ -41,9 +42,11 @@ def test_followers_match_index_never_decreases_and_stays_below_its_next_index() 
     assert one.maybe_update(3)
     assert not one.maybe_update(2)
     assert (one.match, one.next) == (3, 4)
-    assert not one.maybe_decrease(9, 0)  # not the probe that is under way
+    # A rejection is ignored unless it responds to the probe that is in flight.
+    assert not one.maybe_decrease(9, 0)
     assert one.maybe_decrease(3, 0)
-    assert (one.match, one.next) == (3, 4)  # a hint below match is no reason to go below it
+    # `next` stays above `match`, even if the rejection's hint is lower.
+    assert (one.match, one.next) == (3, 4)
 
 
 def test_progress_ignores_a_stale_append_rejection_while_replicating() -> None:
@@ -64,7 +67,8 @@ def test_raft_leader_probes_a_follower_from_the_snapshot_index_only_if_the_snaps
     one.become_probe()
     assert (one.state, one.next) == (ProgressState.PROBE, 10)
     one.become_snapshot(20)
-    one.pending_snapshot = 0  # it failed
+    # Simulate a failed snapshot transfer.
+    one.pending_snapshot = 0
     one.become_probe()
     assert one.next == 3
 

@@ -88,7 +88,8 @@ def test_cert_revoke_writes_revocation_lists_to_each_members_directory(
     main(["member", certs, "m1", "10.0.0.1"])
     main(["client", certs, "deploy"])
     stolen = serial(client)
-    main(["client", certs, "deploy"])  # renewed before somebody noticed
+    # The certificate is renewed before the theft is noticed, so the revocation must also cover the old one.
+    main(["client", certs, "deploy"])
     main(["client", certs, "other"])
     assert main(["revoke", certs, "deploy"]) == 0
     assert "scp " + str(tmp_path / "clients-ca.crl") in capsys.readouterr().out
@@ -114,7 +115,8 @@ def test_cert_client_with_no_user_omits_the_common_name(tmp_path: Path) -> None:
 
 
 def test_cert_command_explains_usage_errors(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    steps = [  # each finds what those before have made
+    # The steps run in order in one directory, so each step sees the files that earlier steps created.
+    steps = [
         (["client", "deploy"], "members-ca.crt does not exist|clients-ca.crt does not exist; create it with"),
         (["init"], ""),
         (["init"], "exists already"),

@@ -89,7 +89,8 @@ async def test_kvctl_and_console_warn_about_expiring_peer_and_client_certificate
         finally:
             await monitor.close()
     assert (code, len(out.splitlines()), "certificate" in out) == (0, 1, False)
-    assert [line for line in said.splitlines() if "the disk of" not in line] == [  # that depends on the machine
+    # Ignore warnings about disk space, which depend on the machine that runs the test.
+    assert [line for line in said.splitlines() if "the disk of" not in line] == [
         f"Warning: a certificate in --peer-cert-file of {url} expires in 5 days",
         f"Warning: a certificate in --cert={job.cert} expires in 20 days",
     ]

@@ -108,7 +108,8 @@ def test_etcd3gw_reads_and_writes_over_mutual_tls(
     node: NodeProcess, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
-        monkeypatch.delenv(name, raising=False)  # they would count more than what the client is given
+        # In `requests`, these variables would override the CA file that the client is given.
+        monkeypatch.delenv(name, raising=False)
     client = etcd3gw.client(
         host="127.0.0.1",
         port=node.port,

@@ -100,7 +100,8 @@ async def test_handshake_throttle_skips_a_cancelled_waiter() -> None:
     throttle = HandshakeThrottle(asyncio.get_running_loop())
     taken: list[int] = []
     waiting = [asyncio.create_task(throttle.take(partial(taken.append, n), in_progress=False)) for n in range(4)]
-    await asyncio.sleep(0)  # the first has its turn, the others wait
+    # Let the tasks start. The first one gets its turn, and the others wait.
+    await asyncio.sleep(0)
     waiting[1].cancel()
     async with asyncio.timeout(10):
         await asyncio.gather(waiting[0], *waiting[2:])

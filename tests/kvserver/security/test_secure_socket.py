@@ -45,7 +45,8 @@ async def test_secure_socket_delivers_data_intact_despite_partial_writes(seed: i
                 sent += server.send(data[sent : sent + rng.randrange(1, 300_000)] if not refused else data[sent:])
                 refused = 0
             except BlockingIOError:
-                refused += 1  # the same bytes have to come next, more of them too
+                # After a blocked send, the next send must start with the same bytes, but may include more.
+                refused += 1
         if rng.random() < 0.7:
             try:
                 received += client.recv()
@@ -96,6 +97,7 @@ async def test_tls_socket_after_shutdown_rejects_sends_and_discards_incoming_dat
     assert client.recv() == b""
     client.close()
     with pytest.raises(BlockingIOError):
-        server.recv()  # its farewell
+        # This call reads and discards the client's TLS close notification.
+        server.recv()
     assert server.recv() == b""
     server.close()

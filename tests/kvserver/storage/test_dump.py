@@ -50,7 +50,8 @@ def test_dump_prints_the_location_of_wal_corruption_and_exits_with_code_1() -> N
     code, text = dumped(fs)
     assert code == 1
     assert f"DAMAGED: {segment_path(DIRECTORY, 2)}: corrupt at byte" in text
-    assert "segment 3" in text  # the rest is printed all the same
+    # The dump continues with the segments after the damaged one.
+    assert "segment 3" in text
     fs.flip(segment_path(DIRECTORY, 2), 90, 1)
     fs.unlink(segment_path(DIRECTORY, 2))
     code, text = dumped(fs)

@@ -66,7 +66,8 @@ def test_real_and_simulated_file_systems_behave_alike(place: tuple[FileSystem, s
     assert fs.listdir(directory) == ["two"]
     assert reader.pread(100, 2) == b"HELLO"
     fs.unlink(f"{directory}/two")
-    assert WINDOWS or fs.listdir(directory) == []  # there the name may stay until the file is closed
+    # On Windows, a deleted file's name may stay in the directory until the file is closed.
+    assert WINDOWS or fs.listdir(directory) == []
     assert reader.pread(100, 2) == b"HELLO"
     for opened in (file, reader):
         opened.close()
@@ -126,7 +127,8 @@ def test_directory_lock_error_names_the_holding_process(tmp_path: Path) -> None:
     lock.release()
     answer = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30, check=True)
     assert answer.stdout == ""
-    OsFileSystem().lock(path).release()  # the process that ended gave it up
+    # The lock is free again, because the child process released it when it exited.
+    OsFileSystem().lock(path).release()
 
 
 @needs_linux("fdatasync")

@@ -15,7 +15,8 @@ def test_simfs_keeps_only_synced_data_after_a_total_power_loss() -> None:
     file = fs.open("/data/f", create=True)
     file.pwritev((b"durable",), 0, durable=True)
     fs.power_loss(Loss.ALL, Random(0))
-    assert fs.listdir("/data") == []  # the entry was never synced
+    # The file is lost, because its directory entry was never synced.
+    assert fs.listdir("/data") == []
 
     fs = SimFileSystem()
     file = fs.open("/data/f", create=True)
@@ -109,7 +110,8 @@ def test_simulated_fs_power_loss_before_a_write_is_synced_may_keep_or_lose_its_d
     file = fs.open("/data/f", write=True)
     fs.crash_at(2)
     with pytest.raises(PowerLossError):
-        file.pwritev((b"x",), 0, durable=True)  # written, not synced
+        # The power loss happens after the write, but before the sync.
+        file.pwritev((b"x",), 0, durable=True)
     assert {image.files["/data/f"] for image in fs.disk.power_losses()} == {b"", b"x"}
 
 

@@ -99,7 +99,8 @@ def test_snapshotter_removes_leftover_temporary_files_unless_read_only() -> None
     Snapshotter(fs, DIRECTORY).create(9, 1).write(b"unfinished")
     again = Snapshotter(fs, DIRECTORY, read_only=True)
     assert fs.listdir(DIRECTORY) == ["0000000000000001-0000000000000009.snap.tmp"]
-    assert again.create(9, 1).commit().index == 9  # over the leftover
+    # The new snapshot overwrites the leftover temporary file.
+    assert again.create(9, 1).commit().index == 9
     Snapshotter(fs, DIRECTORY).create(10, 1)
     Snapshotter(fs, DIRECTORY)
     assert fs.listdir(DIRECTORY) == ["0000000000000001-0000000000000009.snap"]
@@ -110,7 +111,8 @@ def test_snapshot_writer_rejects_a_chunk_above_the_size_limit() -> None:
     writer = Snapshotter(SimFileSystem(), DIRECTORY).create(1, 1)
     with pytest.raises(ValueError, match="at most"):
         writer.write(bytes(limits.SNAPSHOT_CHUNK_BYTES_MAX + 1))
-    writer.write(Random(2).randbytes(limits.SNAPSHOT_CHUNK_BYTES_MAX))  # incompressible: a little larger on disk
+    # Random data is incompressible, so this chunk is slightly larger on disk than the limit.
+    writer.write(Random(2).randbytes(limits.SNAPSHOT_CHUNK_BYTES_MAX))
     writer.commit()
 
 

@@ -235,7 +235,8 @@ def test_wal_does_not_retry_a_failed_preallocation_on_every_write(
             write(wal, (1, b"%08d" % writes))
             writes += 1
     assert 1 <= len(tries) <= 4 < writes
-    write(wal, (1, Random(9).randbytes(400)))  # there is space again: the log goes on in a new segment
+    # The disk has space again, so the log continues in a new segment.
+    write(wal, (1, Random(9).randbytes(400)))
     assert wal.segment_count == 2
 
 
@@ -278,7 +279,8 @@ def test_wal_replay_makes_unsynced_records_of_a_killed_process_durable() -> None
     fs = SimFileSystem()
     wal = create(fs)
     write(wal, (1, b"synced"))
-    fs.inject(Fault(nth=2, outcome="cached"))  # the sync after the write
+    # The fault hits the second operation, which is the sync after the write.
+    fs.inject(Fault(nth=2, outcome="cached"))
     with pytest.raises(StorageFailedError):
         write(wal, (1, b"seen, not synced"))
     fs.restart()
@@ -345,7 +347,7 @@ def test_wal_frame_format_matches_golden_bytes() -> None:
     assert crc32c(0, header[:16] + header[24:38]) == int.from_bytes(header[20:24], "little") == chain
 
 
-# -- against a list ----------------------------------------------------------------------------------------------------
+# -- comparison with a list as the model -------------------------------------------------------------------------------
 
 items = st.tuples(st.integers(1, 255), st.one_of(st.binary(max_size=900), st.integers(0, 3000).map(bytes)))
 
@@ -362,7 +364,8 @@ class LogAndList(RuleBasedStateMachine):
         """How many records at the end belong to a batch that is not finished."""
 
     def _took(self, position: Position, batch: list[Item], *, begun: bool) -> None:
-        # A batch above a frame's bound is several frames; positions within it are checked by replay only.
+        # A batch that exceeds the frame size limit is split into several frames. Only replay checks the positions
+        # inside such a batch.
         self.written += [(position, item) for item in batch]
         self.begun = len(batch) if begun else 0
 
@@ -402,7 +405,7 @@ class LogAndList(RuleBasedStateMachine):
         self.wal.release_before(position)
         first = self.wal.first_segment
         assert first <= position.segment
-        # What lies before is a whole number of segments; a batch of several frames may have lost its first ones.
+        # The WAL releases whole segments, so a batch of several frames may have lost its first frames.
         held = list(Wal.open(SimFileSystem(self.fs.image()), DIRECTORY, TINY).replay())
         self.written = [(at, item) for at, item in self.written if at.segment >= first]
         if len(held) != len(self.written):

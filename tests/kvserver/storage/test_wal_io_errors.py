@@ -29,7 +29,8 @@ def run(fs: SimFileSystem) -> tuple[list[Item], list[Item]]:
                     check_final(wal)
                     return acknowledged, batch
                 except DiskFullError:
-                    continue  # nothing was written, and the log goes on
+                    # A full disk is not fatal: nothing was written, and the WAL remains usable.
+                    continue
                 acknowledged += batch
             if half is not BATCHES[8:]:
                 wal.close()

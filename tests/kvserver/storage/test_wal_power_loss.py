@@ -99,7 +99,7 @@ def test_wal_keeps_durable_records_through_repeated_crashes_even_during_recovery
                 pass
             fs.power_loss(loss, rng)
             survivors = read(SimFileSystem(fs.image()))
-            # A release that was under way may have removed a whole number of old segments.
+            # If the power failed during a release of old segments, some of those segments may be gone.
             candidates = [durable, durable + in_flight]
             matching = [
                 candidate

@@ -75,7 +75,8 @@ def test_flipped_bit_in_the_wal_is_rejected_unless_it_is_in_the_unwritten_tail()
                 assert FIRST in str(outcome)
                 assert byte < 24
             else:
-                # The trailer's very last byte, when turned to zero, looks as if it had never been written.
+                # If the last byte of the trailer becomes zero, the damage is indistinguishable from an unfinished
+                # write.
                 assert byte >= end or (byte == end - 1 and mask == 0xFF), f"byte {byte} of {end} was served"
                 assert outcome == (records if byte >= end else records[:-1])
                 cut += 1

@@ -80,7 +80,9 @@ def test_both_ends_of_every_client_connection_send_keepalives() -> None:
 def test_tls_and_peer_connections_send_keepalives() -> None:
     with EmbeddedCluster(2, tls=True) as cluster, sync.Client(cluster.endpoints, tls=cluster.tls, timeout=60) as kv:
         kv.put("key", "value")
-        for member in kv.cluster.members():  # the other end of a dialled connection is the cluster's fault proxy
+        # Check only the dialling end of each peer connection, because the other end belongs to the cluster's fault
+        # proxy.
+        for member in kv.cluster.members():
             port = int(member.peer_urls[0].rpartition(":")[2])
             until(lambda port=port: True in probes_soon(port))
         assert kv.connected_to is not None

@@ -219,7 +219,8 @@ def record() -> None:
     with tempfile.TemporaryDirectory() as directory:
         args = [
             "--advertise-client-urls=http://127.0.0.1:1",
-            "--initial-advertise-peer-urls=http://localhost:2380",  # the default, which makes the ids
+            # This is etcd's default peer URL. The member id and the cluster id are derived from it.
+            "--initial-advertise-peer-urls=http://localhost:2380",
             "--initial-cluster=default=http://localhost:2380",
         ]
         with GenuineEtcd(release=release, data_dir=f"{directory}/data", args=args) as etcd:
@@ -269,9 +270,11 @@ def comparable(answer: dict[str, object]) -> dict[str, object]:
     }
     body = _MASKED.sub(r'"\1":"masked"', str(answer["body"])).replace('"TTL":"59"', '"TTL":"60"')
     if kept.get("content-type", "").startswith("text/plain; version=0.0.4"):
-        kept["content-type"] = kept["content-type"].removesuffix("; escaping=underscores")  # no name needs it
+        # Ignore the escaping parameter, because no metric name needs escaping.
+        kept["content-type"] = kept["content-type"].removesuffix("; escaping=underscores")
     if not body:
-        kept.pop("content-type", None)  # of nothing
+        # The content type of an empty body does not matter.
+        kept.pop("content-type", None)
     return {"status": answer["status"], "headers": kept, "body": _WORDS.sub("masked", _OURS.sub("", body))}
 
 

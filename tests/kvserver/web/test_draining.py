@@ -30,7 +30,8 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def draining(served: Served) -> asyncio.Task[None]:
     task = asyncio.create_task(served.web.drain(600))
-    await asyncio.sleep(0)  # the task's first step
+    # Let the task run until its first suspension.
+    await asyncio.sleep(0)
     return task
 
 

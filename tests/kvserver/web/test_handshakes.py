@@ -24,6 +24,7 @@ async def test_spawn_for_socket_closes_the_socket_whenever_its_task_is_cancelled
         (task,) = tasks
         task.cancel()
         await asyncio.wait({task})
-        await asyncio.sleep(0)  # its callbacks
+        # Let the task's done callbacks run.
+        await asyncio.sleep(0)
         assert ours.fileno() == -1
         assert not tasks

@@ -327,7 +327,7 @@ async def test_gateway_returns_501_for_an_unimplemented_rpc() -> None:
         assert json.loads(line)["error"] == {
             "code": 12,
             "message": missing,
-            # What clients of etcd 3.5 read:
+            # Clients that were written for etcd 3.5 read the following fields.
             "grpc_code": 12,
             "http_code": 501,
             "http_status": "Not Implemented",
@@ -465,11 +465,14 @@ async def test_http_server_enforces_the_host_whitelist_and_cors_origins() -> Non
     ("origin", "status"),
     [
         ("http://good:80", 200),
-        (None, 200),  # programs and curl have none
-        ("http://node.example:2379", 403),  # any site can point its name at this server
+        # Clients other than browsers, such as curl, send no `Origin` header.
+        (None, 200),
+        # The server's own host name is not trusted, because any site can point its name at this server (DNS rebinding).
+        ("http://node.example:2379", 403),
         ("http://node.example", 403),
         ("http://evil.example", 403),
-        ("null", 403),  # a file, or a page in a sandbox
+        # Browsers send this origin for a local file or a sandboxed page.
+        ("null", 403),
     ],
 )
 async def test_gateway_rejects_cross_origin_calls_unless_cors_allows_them(origin: str | None, status: int) -> None:
@@ -503,7 +506,8 @@ async def test_gateway_rejects_cross_origin_calls_unless_cors_allows_them(origin
         ({"Host": "localhost.example:1", "Origin": "http://localhost.example:1"}, "*", 403),
         ({"Host": "store:1", "Origin": "http://store:1"}, "*", 403),
         ({"Host": "store:1", "Origin": "http://store:1"}, "store", 200),
-        # The first is a page behind a TLS proxy, and the second a form that a foreign page submits without TLS.
+        # The next case is a page behind a TLS proxy. The case after it is a form that a foreign page submits without
+        # TLS.
         ({"Host": "store:1", "Origin": "https://store:1", "Sec-Fetch-Site": "same-origin"}, "*", 200),
         ({"Host": "store:1", "Origin": "https://store:1"}, "*", 403),
         # Many proxies replace the Host header, or drop its port.
@@ -634,7 +638,7 @@ async def test_the_metrics_port_serves_metrics_and_health_only() -> None:
         await writer.wait_closed()
 
 
-# -- the end ----------------------------------------------------------------------------------------------------------
+# -- shutdown ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.asyncio

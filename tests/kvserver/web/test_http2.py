@@ -117,7 +117,8 @@ async def test_http2_response_equals_the_http1_response(name: str) -> None:
     async with serving(**flags) as served, connected(served) as client:
         served.rpcs.range_answer = RangeResponse(kvs=[{"key": bytes(100)}] * 3000).SerializeToString()
         old = await served.connect()
-        answers = [await each.request(*request) for each in (old, client, client, client)]  # heads are remembered
+        # Repeat the HTTP/2 request, because the server caches request headers that it has already parsed.
+        answers = [await each.request(*request) for each in (old, client, client, client)]
         await old.close()
         assert all(answer.headers.pop("date") for answer in answers)
         assert answers == [Answer(status, answers[0].headers, answers[0].body)] * 4
@@ -202,7 +203,8 @@ async def test_http2_rejects_a_websocket_handshake_and_keeps_the_connection(monk
     load = Mock()
     monkeypatch.setattr(routing, "_load_websockets", load)
     async with serving() as served, connected(served) as client:
-        client.h2.config.normalize_outbound_headers = False  # It would remove the header.
+        # The h2 library would otherwise remove the `upgrade` header.
+        client.h2.config.normalize_outbound_headers = False
         answer = await client.request("GET", "/v3/watch", b"", {"upgrade": "websocket"})
         assert (answer.status, answer.body.strip()) == (400, b"400 Bad Request: a WebSocket needs HTTP/1.1")
         assert (await client.request("GET", "/version")).status == 200
@@ -226,7 +228,8 @@ async def test_http2_resets_only_unary_requests_whose_body_stalls() -> None:
         served.grpc._clock = lambda: now
         silent, stalled, slow = (client.begin("POST", "/v3/kv/put") for _ in range(3))
         watch = client.begin("POST", "/v3/watch")
-        client.begin("POST", "/v3/kv/compaction", end=True)  # is never answered
+        # This request is complete, but the fake service never responds to it. It must not be reset.
+        client.begin("POST", "/v3/kv/compaction", end=True)
         for stream in (stalled, slow, watch):
             client.h2.send_data(stream, b"{")
         for step in range(4):

@@ -257,7 +257,7 @@ async def test_limit_for_a_stalled_body_spares_a_request_that_awaits_its_respons
         # The connections are checked in no fixed order, so there are several of each kind.
         waiting = [await served.connect() for _ in range(10)]
         stalled = [await served.connect() for _ in range(3)]
-        # A chunked body keeps the request off the fast path, which has no such limit.
+        # A chunked body keeps the request off the fast path, which has no timeout for a stalled body.
         head = b"POST /v3/kv/compaction HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
         for client in waiting:
             await client.send(head + b"2\r\n{}\r\n0\r\n\r\n")

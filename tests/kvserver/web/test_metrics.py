@@ -147,7 +147,8 @@ async def test_gateway_calls_are_counted_by_status_code() -> None:
             await client.request("POST", f"/v3/kv/{path}", body)
         await client.request("POST", "/v3/kv/compaction", b"{}", {"Grpc-Timeout": "1m"})
         conn, stream_id = served.rpcs.waiting.pop()
-        conn.respond(stream_id, b"")  # too late to count
+        # This response comes after the deadline, so it must not be counted as a success.
+        conn.respond(stream_id, b"")
         await client.close()
 
         assert handled_calls(served) == {("Put", "OK"): 2, ("Txn", "Internal"): 1, ("Compact", "DeadlineExceeded"): 1}

@@ -21,8 +21,9 @@ async def answers_of_a_node(directory: Path) -> list[dict[str, object]]:
         data_dir=str(directory / "data"),
         listen_client_urls=("http://127.0.0.1:0",),
         advertise_client_urls=("http://127.0.0.1:1",),
-        listen_peer_urls=(f"unix://{directory}/peer",),  # a port of its own would change the ids
-        cors=("*",),  # the default of etcd
+        # Listen on a Unix socket, because a different peer port would change the member id and the cluster id.
+        listen_peer_urls=(f"unix://{directory}/peer",),
+        cors=("*",),  # This is etcd's default.
     )
     async with Server(config) as server:
         address = address_of(server.client_url)

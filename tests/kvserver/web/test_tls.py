@@ -207,7 +207,8 @@ async def test_http_gateway_rejects_client_certificates_that_name_a_user_while_a
     async with secure(authority, trusted_ca_file=str(authority.file), client_cert_auth=True) as served:
         client = await served.connect(authority.context(authority.client("deploy")))
         pipe = await served.connect(authority.context(authority.client("deploy")))
-        await pipe.request("POST", "/v3/kv/put", b'{"key":"Zm9v"}', {"Expect": "x"})  # from here on Tornado reads it
+        # The `Expect` header takes this connection off the fast path, so Tornado parses its requests from now on.
+        await pipe.request("POST", "/v3/kv/put", b'{"key":"Zm9v"}', {"Expect": "x"})
         for is_enabled, status in ((False, 200), (True, 400), (False, 200)):
             served.node.users.enabled = is_enabled
             for connection in (client, pipe):
@@ -444,7 +445,8 @@ async def test_stalled_tls_handshake_times_out_without_blocking_others(
             await client.send(data)
         await put_by_grpc(served, authority.context())
         await put_by_http(served, authority.context())
-        monkeypatch.setattr(limits, "TLS_HANDSHAKE_SECONDS", 0.1)  # now that nobody has to be in time
+        # The successful handshakes are done, so a short timeout can no longer make the test flaky.
+        monkeypatch.setattr(limits, "TLS_HANDSHAKE_SECONDS", 0.1)
         late = await served.connect()
         await late.send(data)
         assert await late.ended() == b""
@@ -534,6 +536,7 @@ async def test_closed_connection_is_freed_without_the_cycle_collector(authority:
             before = count()
             for _ in range(5):
                 await connect_once()
-            await eventually(lambda: count() <= before + 1)  # the gRPC server remembers its last connection
+            # One object may remain, because the gRPC server keeps a reference to its last connection.
+            await eventually(lambda: count() <= before + 1)
         finally:
             gc.enable()

@@ -46,7 +46,7 @@ def test_page_can_watch_only_a_server_whose_cors_flag_names_its_origin():
 
 
 def test_foreign_page_can_neither_read_write_nor_watch_a_default_server():
-    # A browser under another name is the hardest to tell from a program.
+    # Change the browser's user agent, because that makes it hardest for the server to recognise as a browser.
     with (
         NodeProcess() as site,
         NodeProcess() as server,

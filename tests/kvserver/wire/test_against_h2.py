@@ -75,7 +75,8 @@ class H2Client:
     def send(self, stream_id: int, data: bytes, *, end: bool) -> None:
         while data:
             if stream_id in self.ended or stream_id in self.resets:
-                return  # answered before the request's end
+                # The server has already ended or reset the stream, so the rest of the request is not sent.
+                return
             size = min(len(data), self.h2.local_flow_control_window(stream_id), self.h2.max_outbound_frame_size)
             if not size:
                 self.exchange()
@@ -142,7 +143,8 @@ def test_response_sent_in_parts_reaches_an_h2_client_as_one_message(sizes: tuple
     stream_id = client.call("/test.Echo/Hold", b"")
     parts = [bytes([number]) * size for number, size in enumerate(sizes)]
     client.server.machine.respond_in_parts(stream_id, parts)
-    client.server.machine.respond_in_parts(stream_id, parts)  # answered already
+    # A second response to the same call must be ignored.
+    client.server.machine.respond_in_parts(stream_id, parts)
     client.exchange()
     assert client.data[stream_id] == message(b"".join(parts))
     assert client.trailers[stream_id]["grpc-status"] == "0"

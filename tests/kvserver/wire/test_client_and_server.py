@@ -320,11 +320,13 @@ async def test_failed_grpc_connect_raises_unavailable_marked_as_not_sent() -> No
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         port = sock.getsockname()[1]
-        with pytest.raises(GrpcError) as caught:  # bound, not listening
+        # The socket is bound but not listening, so the connection is refused.
+        with pytest.raises(GrpcError) as caught:
             await GrpcConnection.connect("127.0.0.1", port)
         assert (caught.value.code, caught.value.sent) == (Code.UNAVAILABLE, False)
         sock.listen()
-        with pytest.raises(GrpcError, match="timed out"):  # silent
+        # The socket now listens, but never responds.
+        with pytest.raises(GrpcError, match="timed out"):
             await GrpcConnection.connect("127.0.0.1", port, timeout_seconds=0.05)
 
     async def http1(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -159,7 +159,8 @@ def test_grpc_client_matches_out_of_order_responses_to_their_calls() -> None:
     client = Client()
     calls = [client.unary() for _ in range(3)]
     client.out()
-    for _ in range(2):  # the second round's blocks are known
+    # In the second round, the client has already seen the responses' header blocks.
+    for _ in range(2):
         client.feed(client.answer(calls[2].stream_id, b"c") + client.answer(calls[0].stream_id, b"a"))
         client.feed(client.answer(calls[1].stream_id, b"b"))
         assert [call.result for call in calls] == [b"a", b"b", b"c"]
@@ -547,7 +548,8 @@ def test_client_sends_keepalive_pings_only_while_calls_are_open() -> None:
     tick = client.machine.on_tick
     assert tick(client.clock.now, 5.0, 2.0) is None
     assert tick(client.clock.now + 60, 5.0, 2.0) is None
-    assert client.out() == []  # nothing open
+    # The client sends no keepalive ping while no call is open.
+    assert client.out() == []
     client.unary()
     client.out()
     assert tick(client.clock.now + 70, 5.0, 2.0) is None
@@ -597,7 +599,8 @@ def test_periodic_pings_earn_no_strike_however_their_delays_vary() -> None:
 
 def test_grpc_client_tolerates_one_server_ping_per_call_but_disconnects_on_a_ping_flood() -> None:
     client = Client(WireLimits(idle_frames_base=5, idle_frames_per_work=1))
-    for number in range(50):  # grpc-go measures the link so
+    # A grpc-go server sends such pings to estimate the bandwidth-delay product of the connection.
+    for number in range(50):
         outcome = client.unary()
         client.feed(frame(PING, 0, 0, b"measure!"))
         client.feed(client.answer(2 * number + 1, b"ok"))

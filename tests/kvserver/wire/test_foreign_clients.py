@@ -443,7 +443,7 @@ def test_server_answers_a_grpc_post_from_curl_and_rejects_a_get(running: Running
     assert message(b"hello") in out
     assert run("/test.Echo/Echo").startswith(b"HTTP/2 405")
     refused = run("/test.Echo/Echo", *request, "-H", "grpc-encoding: snappy")
-    # curl may drop what is answered while it uploads
+    # The output may be empty, because curl can discard a response that arrives while it is still uploading.
     assert refused == b"" or b"grpc-accept-encoding: identity,gzip" in refused
 
 

@@ -190,7 +190,7 @@ def test_hpack_fast_path_and_full_decoder_give_the_same_result_for_random_bytes(
         except PeerFaultError as error:
             outcomes.append(error.code)
     if outcomes[0] != outcomes[1]:
-        # several timeouts in one block are merged by the walk: the last one wins, as in a dict
+        # The only allowed difference is that `walk` keeps just the last of several `grpc-timeout` headers in a block.
         assert isinstance(outcomes[1], list)
         assert sum(name == b"grpc-timeout" for name, _ in outcomes[1]) > 1
 

@@ -109,7 +109,8 @@ def test_streams_and_small_calls_pass_the_waiting_requests_of_their_connection()
     client = network.connect()
     opened_before, opened_after = Recorder(client), Recorder(client)
     client.start_stream(opened_before, b"/test.Echo/Chat")
-    opened_before.send_framed(message(bytes(9000)))  # more than the throttled window
+    # This message is larger than the flow control window that the server grants while it throttles.
+    opened_before.send_framed(message(bytes(9000)))
     for _ in range(5):
         call(client, 900_000)
     network.settle()
@@ -151,7 +152,8 @@ def test_frozen_uploads_do_not_delay_a_healthy_one(frozen: int) -> None:
         call(client, 900_000)
         network.links.pop(client).receive(client.data_to_send())
     healthy = call(network.connect(), 900_000)
-    network.finish()  # no time passes
+    # The call must finish although the clock does not advance.
+    network.finish()
     assert healthy.result == b"900000"
 
 
@@ -159,7 +161,8 @@ def test_initial_window_is_restored_once_nothing_waits() -> None:
     network = Network(RequestShares(MIB, 4 * MIB))
     client = network.connect()
     windows = []
-    for _ in range(5):  # more than the lane and the buffer hold
+    # Five such requests exceed the server's request budget, so some of them have to wait.
+    for _ in range(5):
         call(client, 900_000)
     for proceed in (network.settle, network.finish):
         proceed()

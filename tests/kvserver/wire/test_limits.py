@@ -151,7 +151,7 @@ def test_oversized_request_header_list_resets_only_its_stream(flags: int) -> Non
     assert [(item.kind, item.stream_id, item.code) for item in out] == [(RST, 1, ErrorCode.FRAME_SIZE_ERROR)]
     if flags == 4:
         assert server.feed(frame(DATA, 1, 1, b"what was under way")) == []
-    # The compression table has kept in step with the client's.
+    # The next request succeeds, so the server's HPACK table is still in sync with the client's.
     assert answer(server.feed(server.request(3)), 3)[1]["grpc-status"] == "0"
 
 
@@ -251,7 +251,8 @@ def test_grpc_server_send_queue_stays_bounded_under_one_byte_window_updates() ->
         server.feed(frame(WINDOW, 0, 1, pack(">I", 1)))
         if server.machine.closing:
             break
-    # each one-byte DATA frame counts as work too, so this game may go on; it costs the peer a frame for a frame
+    # The server need not close the connection, because each one-byte DATA frame counts as useful work, and costs the
+    # client a frame too. The send queue must not grow, however.
     assert server.machine._queued_bytes <= 10005
 
 
@@ -317,7 +318,8 @@ def test_server_fails_calls_once_unread_responses_exceed_the_queue_limit() -> No
         server.feed(server.request(2 * number + 1, "/test.Echo/Hold"))
         server.machine.respond(2 * number + 1, bytes(30_000))
         statuses.append(answer(server.out(), 2 * number + 1)[1].get("grpc-status"))
-    assert statuses == [None] * 7 + ["8"] * 13  # small responses get twice the limit
+    # Small responses may fill the send queue up to twice its limit. Later ones fail with RESOURCE_EXHAUSTED (8).
+    assert statuses == [None] * 7 + ["8"] * 13
     assert server.machine._queued_bytes == 7 * 30_005
     server.machine.pause()
     server.feed(server.request(99, "/test.Echo/Hold"))

@@ -34,7 +34,7 @@ from tests.kvserver.wire.raw import (
     settings,
 )
 
-# -- greeting ----------------------------------------------------------------------------------------------------------
+# -- connection preface ------------------------------------------------------------------------------------------------
 
 
 def test_server_preface_announces_its_limits_and_client_settings_are_acknowledged() -> None:
@@ -383,7 +383,7 @@ def test_grpc_server_rejects_an_oversized_message_before_it_fully_arrives() -> N
     assert server.feed(frame(DATA, 1, 1, bytes(100))) == []
 
 
-# -- heads -------------------------------------------------------------------------------------------------------------
+# -- request headers ---------------------------------------------------------------------------------------------------
 
 
 def test_grpc_handler_receives_the_requests_parsed_timeout_and_metadata() -> None:
@@ -461,9 +461,12 @@ def test_stream_handler_gets_the_same_messages_however_the_client_frames_them() 
     whole = b"".join(map(message, bodies))
     inner = len(message(bodies[0]) + message(bodies[1])) + 5
     cuts = [
-        [len(b"".join(map(message, bodies[:number]))) for number in range(1, len(bodies))],  # a frame a message
-        [],  # all in one
-        [inner, inner + len(bodies[2])],  # the second frame looks like a message of its own
+        # Each message has a frame of its own.
+        [len(b"".join(map(message, bodies[:number]))) for number in range(1, len(bodies))],
+        # All messages are in one frame.
+        [],
+        # The second frame starts inside a message, but looks like a complete message.
+        [inner, inner + len(bodies[2])],
         list(range(1, len(whole))),
     ]
     for places in cuts:
@@ -481,7 +484,8 @@ def test_stream_handler_gets_the_same_messages_however_the_client_frames_them() 
 def test_server_resets_a_stream_that_gets_data_after_end_stream(end: bytes) -> None:
     server = Server()
     _open_chat(server)
-    server.chats[0].on_half_close = lambda: None  # type: ignore[method-assign]  # it goes on answering
+    # Ignore the client's half-close, so that the handler keeps the stream open and can still send.
+    server.chats[0].on_half_close = lambda: None  # type: ignore[method-assign]
     assert server.feed(frame(DATA, 1, 1, end)) == []
     server.chats[0].stream.send(b"answer")
     assert answer(server.out(), 1)[0] == message(b"answer")
@@ -785,11 +789,13 @@ def test_graceful_grpc_shutdown_sends_goaway_twice_and_completes_in_flight_calls
     out = server.out()
     assert [item.kind for item in out] == [GOAWAY, PING]
     assert unpack(">I", out[0].payload[:4])[0] == 0x7FFFFFFF
-    server.feed(server.request(3, "/test.Echo/Hold"))  # crossed the first GOAWAY: still served
+    # The client sent this request before it received the first GOAWAY, so the server still serves it.
+    server.feed(server.request(3, "/test.Echo/Hold"))
     assert len(server.calls) == 2
     out = server.feed(frame(PING, 1, 0, out[1].payload))
     assert unpack(">I", of(out, GOAWAY)[0].payload[:4])[0] == 3
-    server.feed(server.request(5, "/test.Echo/Hold"))  # after the final one: ignored
+    # The server ignores a request that arrives after the final GOAWAY.
+    server.feed(server.request(5, "/test.Echo/Hold"))
     assert len(server.calls) == 2
     assert not server.machine.drained
     server.machine.respond(1, b"")
