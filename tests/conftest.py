@@ -15,10 +15,11 @@ from hypothesis import HealthCheck, given, settings, strategies
 
 from tests.support.etcd import OLD, newest
 
-if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # a shell starts background commands so, and programs inherit it
+# A shell starts background commands with SIGINT ignored, and the programs that tests start would inherit that.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Otherwise each program that defines a model reads the metadata of every development package, to find no plugin.
+# Otherwise pydantic searches the metadata of every installed package for plugins, in each program that a test starts.
 os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
 
 settings.register_profile("explore", derandomize=False, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -70,7 +71,8 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-@pytest.hookimpl(tryfirst=True)  # before -m selects
+# This hook runs first, so that the markers that it adds exist when `-m` selects the tests.
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ())):
@@ -80,6 +82,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Name the etcd that ran; unlike the header, the summary is also printed with ``-q``."""
     if terminalreporter.config.getoption("suite") == "main":
-        return  # it runs none
+        # The main suite starts no etcd.
+        return
     note = "" if newest() == OLD else f" ({OLD.version} where a test asks for it)"
     terminalreporter.write_line(f"genuine etcd: {newest().version}{note}")

@@ -19,7 +19,8 @@ with Client("127.0.0.1:2379") as kv, Lock(kv, "jobs") as held:
 """
 
 
-@pytest.mark.processes  # a type checker without a cache: seconds of work, and minutes where others work too
+# mypy runs without a cache here, which takes seconds, or minutes on a busy machine.
+@pytest.mark.processes
 @pytest.mark.release
 def test_mypy_finds_the_installed_packages_types_from_outside_the_repository(tmp_path: Path) -> None:
     """An import hook, as an editable install has it without ``package-dir``, is nothing that they run."""

@@ -79,7 +79,7 @@ class ClassWriter:
         self.name = name
         self.module = module
 
-    # types
+    # Translating type annotations.
 
     def translate(self, member: Member, annotation: ast.expr) -> str:
         """Return the blocking form of an annotation, and record the imports it needs."""
@@ -105,7 +105,8 @@ class ClassWriter:
                 return node
         if isinstance(node, ast.BinOp):
             sides = [self._translated(member, node.left), self._translated(member, node.right)]
-            if ast.unparse(sides[0]) == ast.unparse(sides[1]):  # Awaitable[None] | None
+            # Both sides of a union can translate to the same type, as those of `Awaitable[None] | None` do.
+            if ast.unparse(sides[0]) == ast.unparse(sides[1]):
                 return sides[0]
             return ast.BinOp(sides[0], node.op, sides[1])
         node = copy.copy(node)
@@ -138,7 +139,9 @@ class ClassWriter:
             return self._translated(Member(member.node, where, {}), alias)
         if needs_proxy(where):
             self.module.add_proxy(where)
-            if name in source(member.module).deferred:  # or the background loop would have to import it
+            # The async module imports this class lazily. The blocking module imports it at load time, so that the
+            # background loop does not have to.
+            if name in source(member.module).deferred:
                 self.module.loaded_proxies.add(where)
         elif where[0] != member.module or name in source(where[0]).classes or name in source(where[0]).values:
             if isinstance(alias, ast.Call) and ast.unparse(alias.func) == "TypeVar":
@@ -170,7 +173,7 @@ class ClassWriter:
             return alias if alias is not None and is_function(alias) else None  # type: ignore[return-value]
         return annotation if is_function(annotation) else None  # type: ignore[return-value]
 
-    # values
+    # Converting arguments and return values.
 
     def given(self, member: Member, argument: ast.arg) -> str:
         """Return the expression that forwards an argument."""
@@ -183,7 +186,8 @@ class ClassWriter:
             how = kind_of(function)
             self.module.bridge.add(how)
             text = f"{how}({name})"
-            if "str" in ast.unparse(plain).split(" | "):  # a function, or the name of a built-in one
+            # Such an argument is either a function or the name of a built-in one. Only a function is wrapped.
+            if "str" in ast.unparse(plain).split(" | "):
                 return f"{name} if {name} is None or isinstance({name}, str) else {text}"
         elif (serializer := SERIALIZERS.get(ast.unparse(plain))) and self.name[1] not in SERIALIZES_ITSELF:
             self.module.runtime.add(serializer)
@@ -233,7 +237,7 @@ class ClassWriter:
                     self.module.runtime.add(definition(member.module, node.id))
         return ast.unparse(parameters), ", ".join(handed)
 
-    # members
+    # Writing the class and its members.
 
     def write(self) -> str:
         """Return the class."""
@@ -249,7 +253,8 @@ class ClassWriter:
         lines = [f"class {own}({parents}):", documentation(node, 1), f"    _inner: source.{own}{given}", ""]
         for key, member in members(self.name).items():
             is_inherited = member.owner != self.name and needs_proxy(member.owner)
-            if not is_inherited or key == "__init__":  # a constructor names the class that it makes
+            # An inherited constructor is generated again, because its code names the class that it instantiates.
+            if not is_inherited or key == "__init__":
                 lines += [self.member(key, member), ""]
         return "\n".join(lines)
 
@@ -461,7 +466,8 @@ class ClassWriter:
     def constructor(self, member: Member) -> str:
         """Return the constructor, if users can supply its arguments, starting with a client."""
         assert isinstance(member.node, Function)
-        if not is_offered(self.name) or self.name[1] == "Acquirable":  # abstract; exported for annotations
+        # Acquirable is abstract, and is exported only for use in annotations.
+        if not is_offered(self.name) or self.name[1] == "Acquirable":
             return ""
         if self.name[1] != "Client" and ast.unparse(member.node.args.args[1].annotation or member.node) != "Client":
             return ""
@@ -537,7 +543,8 @@ def is_function(annotation: ast.expr) -> bool:
 def kind_of(function: ast.Subscript, awaited: str = "as_handler") -> str:
     """Return the bridge adapter for a callback type: listener, inline callback or handler."""
     returns = ast.unparse(function.slice.elts[1])  # type: ignore[attr-defined]
-    if returns == "object":  # a listener, plain or async
+    # A callback that may return anything is a listener, which can be a plain or an async function.
+    if returns == "object":
         return "as_listener"
     if "Awaitable" in returns or "Coroutine" in returns:
         return awaited

@@ -36,7 +36,8 @@ def with_docstrings(source: str) -> str:
     originals = _methods((ROOT / "recipes" / "service" / "service.py").read_text())
     lines = source.splitlines(keepends=True)
     for name, method in reversed(_methods(source).items()):
-        if name == "client":  # The async docstring is about event loops.
+        # The async docstring of `client` is about event loops, so the blocking method keeps its own.
+        if name == "client":
             continue
         text = ast.get_docstring(originals[name]) or ""
         for pattern, replacement in _BLOCKING:

@@ -85,7 +85,8 @@ def _reported(node: ast.AST) -> Iterator[str]:
             is_report = name in COMPOSED or LOGGED.fullmatch(name) or SHOWN.fullmatch(name)
             if is_report and EXEMPT_ARGUMENTS.isdisjoint(map(ast.unparse, arguments)):
                 texts = [text_of(argument) for argument in arguments]
-                if name == "CommandError":  # an exit code, and the lines of one message
+                # The arguments of a CommandError are an exit code and then the lines of one message.
+                if name == "CommandError":
                     texts = [" ".join(texts[1:])]
                 yield from [COMPOSED[name].format(texts[0])] if name in COMPOSED else texts
         case ast.ClassDef(body=body):

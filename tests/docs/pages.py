@@ -145,7 +145,8 @@ def draw_terminal(source: Path) -> str:
     console = Console(record=True, width=max(map(len, text.plain.splitlines())) + 1, file=io.StringIO())
     console.print(text, end="\n\n")
     drawn = console.export_svg(title="kvserver demo", unique_id=source.stem)
-    return re.sub(r"\s*@font-face \{.*?\}", "", drawn, flags=re.DOTALL)  # a page's pictures load nothing from elsewhere
+    # Remove the web fonts, so that the picture loads nothing from other sites.
+    return re.sub(r"\s*@font-face \{.*?\}", "", drawn, flags=re.DOTALL)
 
 
 def main() -> None:

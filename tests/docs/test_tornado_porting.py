@@ -78,7 +78,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
         assert server.wait(SECONDS_MAX) == 0, log.read_text()
         return response.text, log.read_text()
 
-    # The absolute path could be too long for a Unix socket.
+    # The test changes to tmp_path, because an absolute path could be too long for a Unix socket.
     with EmbeddedNode() as node, chdir(tmp_path), ExitStack() as stack:
         yield run
 

@@ -142,7 +142,7 @@ def test_browser_gets_every_acknowledged_message_once_across_restarts_and_lost_m
             process = stack.enter_context(application(tmp_path, environment))
             expect_all()
 
-        # One of the members is the leader, and one has the application's watch.
+        # Killing each member in turn covers both the leader and the member that serves the application's watch.
         for member in cluster:
             with publishing():
                 member.kill()

@@ -41,7 +41,9 @@ def _increment(data_dir: Path, barrier: Barrier) -> None:
                 write = Put("count", str(count + 1))
                 try:
                     result = kv.txn(when=[held.guard()], then=[write])
-                except OutcomeUnknownError:  # it went to the killed server, and is idempotent under the lock
+                except OutcomeUnknownError:
+                    # The write went to the killed server. Repeating it is safe, because it is idempotent under the
+                    # lock.
                     result = kv.txn(when=[held.guard()], then=[write])
                 assert result.succeeded, "the lock did not survive"
 

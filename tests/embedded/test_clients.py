@@ -39,7 +39,8 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     os.set_inheritable(writing, True)
     try:
         with pytest.MonkeyPatch.context() as patch, sync.Client(f"embedded:{data_dir}", timeout=60) as kv:
-            patch.setenv("ETCD_DATA_DIR", str(data_dir / "other"))  # meant for another server
+            # This variable is meant for a standalone server, and the embedded one must ignore it.
+            patch.setenv("ETCD_DATA_DIR", str(data_dir / "other"))
             kv.put("greeting", "hello")
             patch.undo()
             yield data_dir
@@ -185,4 +186,5 @@ def test_embedded_server_rotates_a_large_log(shared: Path) -> None:
         file.write(bytes(2 << 20))
     until(lambda: log.stat().st_size < 1 << 20)
     assert Path(f"{log}.1").stat().st_size == 1 << 20
-    log.write_bytes(start)  # other tests read it
+    # Restore the log, because other tests read it.
+    log.write_bytes(start)

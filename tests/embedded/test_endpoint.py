@@ -33,7 +33,8 @@ def test_relative_embedded_path_is_resolved_when_the_client_is_created(
     clients = [Client(f"embedded:{name}"), Client([f"embedded:./{name}"]), Client.from_env()]
     services = [Service("from-argument", endpoints=f"embedded:{name}"), Service("from-environment")]
     monkeypatch.chdir(tmp_path.parent)
-    monkeypatch.setenv("KVCTL_DIAL_TIMEOUT", "9s")  # makes a service parse its settings again
+    # A changed variable makes each service parse its settings again.
+    monkeypatch.setenv("KVCTL_DIAL_TIMEOUT", "9s")
 
     found = {endpoint_of(client) for client in (*clients, *(service.client for service in services))}
 

@@ -55,7 +55,8 @@ class Store:
         shutil.copyfile(self.copy / self.segment.name, self.segment)
 
     def overwrite_snapshot_in_place(self) -> None:
-        later = self.snapshot.stat().st_mtime_ns + 10**10  # the file system's clock may not have advanced
+        # The modification time is set explicitly, because the file system's clock may not have advanced.
+        later = self.snapshot.stat().st_mtime_ns + 10**10
         self.snapshot.write_bytes(bytes(self.snapshot.stat().st_size))
         os.utime(self.snapshot, ns=(later, later))
 
@@ -151,7 +152,8 @@ def test_guard_accepts_the_servers_own_changes_and_harmless_ones(store: Store, t
 
 def test_guard_accepts_touch(store: Store) -> None:
     written_at = store.snapshot.stat().st_mtime_ns
-    while store.snapshot.stat().st_mtime_ns == written_at:  # until the file system's clock has advanced
+    # Repeat until the file system's clock has advanced, so that the modification time really changes.
+    while store.snapshot.stat().st_mtime_ns == written_at:
         for path in store.path.rglob("*"):
             path.touch()
     store.write(b"third")
@@ -168,7 +170,8 @@ def test_guard_accepts_a_new_modification_time_alone(store: Store) -> None:
 
 
 def test_start_waits_for_as_long_as_a_copy_is_in_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    now = time.time() + 3600  # also with a clock that is behind the file system's
+    # The changes are dated in the future, as they are if the process's clock is behind the file system's.
+    now = time.time() + 3600
     changes = iter([now, now + 1, now + 2, now + 2])
     with monkeypatch.context() as patch:
         patch.setattr(file_guard, "_last_change", lambda _: next(changes))

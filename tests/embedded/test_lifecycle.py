@@ -60,7 +60,8 @@ def test_embedded_server_outlives_the_process_that_started_it_and_exits_after_th
         assert starter.stdout.readline() == "connected\n"
         kv.get("holder")
         starter.kill()
-        assert starter.stdout.read() == ""  # the server does not hold the pipe
+        # The read reaches the end of the file only if the server has not inherited the pipe.
+        assert starter.stdout.read() == ""
         assert kv.get("holder").text == "here"
         assert start_count(data_dir) == 1
     wait_for_exit(data_dir)

@@ -64,7 +64,8 @@ def test_embedded_server_startup_reports_a_directory_in_use_without_a_restart_lo
 ) -> None:
     monkeypatch.setattr(user, "RESTART_SECONDS", (LONG_SECONDS,))
     (data_dir / "member").mkdir(parents=True)
-    held = OsFileSystem().lock(str(data_dir / "member" / "lock"))  # as an ordinary kvserver does
+    # Lock the data directory as a standalone kvserver would.
+    held = OsFileSystem().lock(str(data_dir / "member" / "lock"))
     with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
         for _ in range(10):
             with pytest.raises(ClientError, match=f"in use by process {os.getpid()}"):
@@ -89,7 +90,8 @@ def test_watch_survives_a_failed_restart_of_the_embedded_server(
         obstacle.rmdir()
 
         def put() -> bool:
-            with suppress(UnavailableError):  # a start that began before the fix
+            # A server start that began before the obstacle was removed may still fail.
+            with suppress(UnavailableError):
                 kv.put("key", "value")
                 return True
             return False
@@ -169,7 +171,8 @@ def test_embedded_server_startup_reports_a_read_only_or_full_disk(options: str, 
 def test_embedded_server_starts_despite_python_interpreter_warnings(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("PYTHONWARNINGS", "no-such-action")  # Python complains, and continues
+    # With this invalid value, Python prints a complaint at startup and then continues.
+    monkeypatch.setenv("PYTHONWARNINGS", "no-such-action")
     files = EmbeddedFiles(str(data_dir))
     os.makedirs(files.folder)
     with try_lock(files.server_lock, shared=False) as lock:
@@ -216,7 +219,8 @@ def test_frozen_application_is_told_why_it_cannot_start_a_server(
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     monkeypatch.setattr(sys, "executable", str(tmp_path / name))
     monkeypatch.setattr(sys, "base_exec_prefix", str(tmp_path))
-    monkeypatch.setattr(launch, "_interpreter", _interpreter)  # The simulation of macOS replaces it.
+    # Restore the real function, which the simulation of macOS replaces.
+    monkeypatch.setattr(launch, "_interpreter", _interpreter)
     assert "frozen application has no Python interpreter" in error_of(data_dir)
 
 

@@ -156,7 +156,8 @@ def test_django_check_does_not_contact_the_cluster() -> None:
 def test_celery_example_loses_no_balance_update_with_concurrent_workers(kv_node: EmbeddedNode, tmp_path: Path) -> None:
     pytest.importorskip("celery")
     env = environment(kv_node, tmp_path, BROKER="filesystem://")
-    folders = {f"data_folder_{way}": str(tmp_path) for way in ("in", "out")}  # the broker is a directory
+    # Celery's file system broker keeps its messages in these folders.
+    folders = {f"data_folder_{way}": str(tmp_path) for way in ("in", "out")}
     (tmp_path / "here.py").write_text(
         f"from examples.frameworks.celery_tasks import app, charge\napp.conf.broker_transport_options = {folders}\n"
     )

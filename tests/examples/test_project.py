@@ -20,7 +20,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings
 def test_copy_of_the_project_passes_its_own_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("fastapi")
     copy_project(tmp_path)
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # the project needs none of ours
+    # The copied project needs none of the pytest plugins that are installed here.
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, timeout=SECONDS_MAX, check=True)
     assert not (tmp_path / "shop.db").exists(), "the tests used the development database"

@@ -138,12 +138,13 @@ def assert_applied_once(orders: dict[str, str], engine: Engine, containers: Cont
     def receipts() -> dict[str, str]:
         return dict(re.findall(r"receipt for order (\d+) sent to (\w+)", containers.output.read_text()))
 
-    # A claim commits with its points, so the points are final once each event has a claim.
+    # An event's inbox row is committed together with its points, so the points are final once each event has a row.
     until(lambda: len(rows(engine, "SELECT id FROM recipes_inbox")) >= len(orders), "an event was lost")
     points = {customer: count * POINTS_PER_ORDER for customer, count in Counter(orders.values()).items()}
     assert dict(rows(engine, "SELECT customer, points FROM accounts")) == points
     assert dict(rows(engine, "SELECT id, customer FROM orders")) == orders
-    until(lambda: receipts() == orders, "a job was lost")  # receipts are sent at least once
+    # Receipts are sent at least once, so duplicates are ignored here.
+    until(lambda: receipts() == orders, "a job was lost")
 
 
 @pytest.mark.timeout(900)
@@ -165,7 +166,8 @@ def test_deploy_under_traffic_loses_no_order_and_applies_none_twice(tmp_path: Pa
     containers.start("store", old, f"--listen-peer-urls=http://127.0.0.1:{free_port()}")
     containers.run(old, SERVICES["migrate"]["command"])
     kv = cleanup.enter_context(Client(containers.endpoint, timeout=SECONDS_MAX))
-    assert not Topic(kv, "orders").messages()  # also waits for the store
+    # This read also waits until the store is up.
+    assert not Topic(kv, "orders").messages()
     containers.run(old, SERVICES["prices"]["command"])
     containers.start("pricing", old, port=free_port())
     old_web = containers.start("web", old, port=old_port)
@@ -174,7 +176,8 @@ def test_deploy_under_traffic_loses_no_order_and_applies_none_twice(tmp_path: Pa
     traffic.order_for_everyone()
     assert_applied_once(traffic.orders, engine, containers)
 
-    # 2. Migrate, and plan. The table's lock blocks the subscriber, so both plans meet waiting events.
+    # 2. Migrate the database, and run the deploy plans. A table lock blocks the subscriber, so that both plans find
+    # unhandled events.
     with traffic.flowing():
         containers.run(new, SERVICES["migrate"]["command"])
     with engine.begin() as connection:

@@ -40,11 +40,12 @@ def test_shop_example_orders_survive_failures_and_are_charged_once(
     assert [order.status for order in events if order.id == 1] == ["placed", "reserved", "charged", "shipped"]
     assert [order.status for order in events if order.id == 2] == ["placed", "reserved", "charged", "cancelled"]
 
-    shop.order(1, "book", until="shipped")  # a repeated request neither changes the order nor enqueues it
+    # A repeated request neither changes the order nor enqueues it again.
+    shop.order(1, "book", until="shipped")
     assert shop.web.delete("/orders/1").json()["status"] == "shipped"
     assert len(Topic(shop.kv, "order-events").messages()) == len(events)
 
-    # A worker that dies after the charge but before its checkpoint leaves this behind.
+    # Recreate the state that a worker leaves if it dies after the charge but before its checkpoint.
     order = Order(**shop.web.get("/orders/1").json() | {"status": "reserved"})
     shop.kv.put("orders/1", order)
     Queue(shop.kv, "orders.fulfil").put({"order_id": 1}, headers={"request-id": "again"})

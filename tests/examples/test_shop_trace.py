@@ -28,7 +28,8 @@ def test_shop_example_order_is_one_trace_with_its_retries_and_events(tmp_path: P
     with EmbeddedNode() as node, Shop(node.endpoint, tmp_path, free_port) as shop:
         shop.env["SHOP_TRACES"] = str(file)
         shop.open()
-        shop.order(1, "book", "Atlantis", until="cancelled")  # three attempts fail, then the hook compensates
+        # Three attempts to fulfil this order fail, and then the dead-letter hook cancels it.
+        shop.order(1, "book", "Atlantis", until="cancelled")
         shop.wait_for("the spans", lambda: len(named("process order-events")) >= 4 and named("on_dead_letter"))
         pids = {name: process.pid for name, process in shop.processes.items()}
 
@@ -63,5 +64,6 @@ def test_shop_example_order_is_one_trace_with_its_retries_and_events(tmp_path: P
     ]
     assert all(parent(span) == enqueue for span in [*attempts, hook])
     assert [parent(span) for span in locks] == [*attempts, hook]
-    assert [parent(span) for span in events[1:]] == [attempts[0], attempts[0], hook]  # reserved, charged, cancelled
+    # The three events are "reserved", "charged" and "cancelled".
+    assert [parent(span) for span in events[1:]] == [attempts[0], attempts[0], hook]
     assert {span["parent_id"] for span in handled} == {span["context"]["span_id"] for span in events}

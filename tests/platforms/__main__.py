@@ -127,7 +127,8 @@ SHORT = {
     ],
     "newest": [
         *WHOLE["newest"],
-        *("-n", "4"),  # as in make test: these tests wait for more than half of their time
+        # Use four workers, as `make test` does, because these tests spend more than half of their time waiting.
+        *("-n", "4"),
         "-k",
         "not etcd",
         "-m",
@@ -153,7 +154,7 @@ def make_test(version: str) -> int:
 
 def run_pytest(python: pythons.Interpreter, arguments: list[str]) -> int:
     """Run pytest on another Python; return its exit code."""
-    # Through pipes: under Wine, Python does not start with a file of the host as its output.
+    # The output goes through a pipe, because Python does not start under Wine if its output is a file of the host.
     with subprocess.Popen(
         [*python.command, "-m", "pytest", "-q", *arguments],
         cwd=pythons.ROOT,

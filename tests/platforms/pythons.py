@@ -94,13 +94,15 @@ def _pinned(name: str, versions: Mapping[str, str]) -> Interpreter:
     home = CACHE / f"packages-{name}"
     _make_once(home, lambda: _run(sys.executable, "-m", "venv", "--without-pip", home / "venv"))
     pins = {package: f"{package}=={version}" if version else package for package, version in versions.items()}
-    # Test tools declare narrower ranges of these two than the project does.
+    # Some test tools require narrower ranges of protobuf and grpcio than the project does, so these pins override
+    # theirs.
     overrides = [pins.pop(package) for package in ("protobuf", "grpcio") if package in pins]
     (home / "overrides.txt").write_text("\n".join(overrides))
     (home / "constraints.txt").write_text("\n".join(pins.values()))
     python = home / "venv" / "bin" / "python"
     limits = f"--overrides={home / 'overrides.txt'}", f"--constraints={home / 'constraints.txt'}"
-    # The whole extra "frameworks" cannot be installed here, because its Flask excludes the oldest Jinja.
+    # The "frameworks" extra cannot be installed as a whole, because its Flask conflicts with the oldest supported
+    # Jinja.
     _install(f"--python={python}", *limits, "fastapi", "uvicorn", "gunicorn")
     # The anyio that suits the oldest typing-extensions has a pytest plugin that no longer loads. No test needs it.
     return Interpreter((str(python),), {**os.environ, "PYTEST_ADDOPTS": "-p no:anyio"})
@@ -114,7 +116,8 @@ def windows() -> Interpreter:
         **os.environ,
         "WINEPREFIX": str(home / "prefix"),
         "WINEDEBUG": "-all",
-        "WINEDLLOVERRIDES": "ucrtbase=b;mscoree,mshtml,winemenubuilder.exe=",  # Wine's C library; no .NET, no menus
+        # Use Wine's own C library, and disable .NET, the HTML engine and the menu builder.
+        "WINEDLLOVERRIDES": "ucrtbase=b;mscoree,mshtml,winemenubuilder.exe=",
         "PYTHONPYCACHEPREFIX": f"Z:{home / 'compiled'}",
     }
 
@@ -133,7 +136,8 @@ def windows() -> Interpreter:
         )
 
     _make_once(home, make)
-    environment["WINEDLLOVERRIDES"] += ";mountmgr.sys="  # each stat() would ask it, and take four times as long
+    # Disable Wine's mount manager. Each stat() call would query it, and take four times as long.
+    environment["WINEDLLOVERRIDES"] += ";mountmgr.sys="
     packages = home / "venv" / "Lib" / "site-packages"
     _install(f"--target={packages}", "--python-platform=windows", f"--python-version={WINDOWS_VERSION}", _CONSTRAINTS)
     return Interpreter((*_WINE, str(home / "venv" / "Scripts" / "python.exe")), environment)
@@ -170,13 +174,15 @@ def arm64() -> Interpreter:
         (home / "venv" / "pyvenv.cfg").write_text(f"home = {base / 'bin'}\n")
         system_libraries = base / "aarch64-conda-linux-gnu" / "sysroot"
         _write_launcher(python, ARM64_EMULATOR, "-L", system_libraries, "-0", python, base / "bin" / "python")
-        _write_launcher(scripts / "kvctl", python, packages / "bin" / "kvctl")  # its first line names the host's Python
+        # kvctl needs a launcher, because the shebang line of the installed script names the host's Python.
+        _write_launcher(scripts / "kvctl", python, packages / "bin" / "kvctl")
 
     _make_once(home, make)
     wheels = f"--python-platform=aarch64-manylinux_{_ARM64_GLIBC.replace('.', '_')}"
     _install(f"--target={packages}", wheels, f"--python-version={ARM64_VERSION}", _CONSTRAINTS, extras="")
     sources = (base / "lib" / f"python{ARM64_VERSION}", packages, ROOT / "kvserver", ROOT / "recipes")
-    _run(sys.executable, "-m", "compileall", "-q", "-x", "/lib2to3/", *sources)  # lib2to3 has files in Python 2
+    # lib2to3 is excluded because it contains Python 2 files.
+    _run(sys.executable, "-m", "compileall", "-q", "-x", "/lib2to3/", *sources)
     return Interpreter((str(python),), {**os.environ, "PATH": f"{scripts}{os.pathsep}{os.environ['PATH']}"})
 
 

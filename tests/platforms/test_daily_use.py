@@ -92,7 +92,8 @@ def test_pytest_plugin_provides_the_kv_fixture(tmp_path: Path) -> None:
 
 
 def test_data_survives_a_kill_and_a_backup_restore(tmp_path: Path) -> None:
-    written = {b"%03d" % number: b"\r\n\x1a\n%d" % number for number in range(100)}  # what text mode would change
+    # The values contain the bytes that Windows would alter in a file opened in text mode.
+    written = {b"%03d" % number: b"\r\n\x1a\n%d" % number for number in range(100)}
     backup, restored = tmp_path / "backup.db", tmp_path / "restored é"
 
     def stored(server: NodeProcess) -> dict[bytes, bytes]:
@@ -104,7 +105,8 @@ def test_data_survives_a_kill_and_a_backup_restore(tmp_path: Path) -> None:
             for key, value in written.items():
                 kv.put(key, value)
         server.kill()
-        server.port = free_port()  # now and then Wine keeps the listening socket of a killed process
+        # Restart on another port, because Wine sometimes keeps the listening socket of a killed process open.
+        server.port = free_port()
         assert stored(server.start()) == written
         backup.write_text("yesterday's")
         assert run(*kvctl(server), "snapshot", "save", str(backup))[0] == 0
@@ -146,7 +148,8 @@ def test_kvctl_watch_prints_leader_election_events_and_exits_when_its_output_pip
             read_until(watch, "^ada$")
         assert elect.returncode == 0
         read_until(watch, "^DELETE$")
-        watch.stdout.close()  # as "| head" does
+        # Close the pipe early, as `| head` does.
+        watch.stdout.close()
         with Client(node.endpoint, timeout=PATIENCE_SECONDS) as kv:
             kv.put("boss/unread", "")
         assert watch.wait(PATIENCE_SECONDS) == EXIT_BY_SIGPIPE

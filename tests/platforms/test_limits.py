@@ -69,7 +69,8 @@ class TestWindows:
         with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv, ExitStack() as crowd:
             host, port = node.endpoint.split(":")
             for _ in range(limits.WINDOWS_SOCKETS_MAX // 20 + 1):
-                kv.put("k", "v")  # meanwhile it accepts
+                # The round trip gives the server time to accept the pending connections.
+                kv.put("k", "v")
                 for _ in range(20):
                     crowd.enter_context(socket.create_connection((host, int(port))))
             assert kv.get("k").text == "v"

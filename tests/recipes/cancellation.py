@@ -65,7 +65,7 @@ class CancelAt(Awaitable[T]):
             async def counted() -> T:
                 own = asyncio.current_task()
                 assert own is not None
-                # What closes is not cancelled with its caller.
+                # Only a task that opens a recipe is cancelled together with its caller. A task that closes one is not.
                 return await _Suspending(work, lambda: self._tasks(caller, own if kind == "recipes-opening" else None))
 
             return counted()
@@ -92,7 +92,8 @@ class CancelAt(Awaitable[T]):
             if self._moment == "early" or waited_for is None:
                 cancel()
             else:
-                # Called before the task is woken, since it was added before: the result is there, and lost.
+                # This callback runs before the one that wakes the task, because it is added first. The task is
+                # therefore cancelled when its result is ready, and never receives it.
                 waited_for.add_done_callback(cancel)
 
         return act

@@ -119,7 +119,8 @@ def main(endpoint: str, namespace: str, fork: str) -> None:
         return [kind for kind, check in has_followed.items() if check()]
 
     def read() -> None:
-        with suppress(AssertionError):  # The report names the views that did follow.
+        # A timeout is ignored here, because the report below names the views that were updated.
+        with suppress(AssertionError):
             until(lambda: len(followed()) == len(has_followed), seconds=SECONDS)
         os.write(child_report, " ".join(followed()).encode() + b"\n")
 

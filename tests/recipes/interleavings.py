@@ -106,8 +106,9 @@ class Contestant:
             elif fate < 0.3:
                 await self._other.delete(held.key)
         except LeaseNotFoundError:
-            pass  # it was ended already
-        # It may not know yet.
+            # The session has already ended.
+            pass
+        # Write once more, since the holder may not have noticed the loss yet.
         await self._write(held)
 
     async def _write(self, held: Held) -> None:
@@ -118,7 +119,9 @@ class Contestant:
         try:
             await self._other.compact(self._checker.revision)
         except (CompactedError, OutcomeUnknownError):
-            pass  # somebody else did, or it did not get through
+            # Another task has already compacted this revision, or the request's outcome is unknown. Neither matters
+            # here.
+            pass
 
     async def _idle(self) -> None:
         for _ in range(self._rng.randint(0, 3)):
@@ -157,9 +160,8 @@ async def contest(
                 ]
                 await asyncio.gather(*runs, *([] if disturb is None else [disturb()]))
         finally:
-            with patch.object(
-                background_cleanup, "CLOSE_SECONDS_MAX", 30
-            ):  # what is left is judged, not how fast it goes
+            # Give the cleanup plenty of time, because the test checks what is left and not how long closing takes.
+            with patch.object(background_cleanup, "CLOSE_SECONDS_MAX", 30):
                 for kv in clients:
                     await kv.close()
         left = [item.key for item in await observer.range("held/", prefix=True) if not item.key.endswith("/size")]

@@ -39,7 +39,7 @@ def revoke_all(endpoint: str) -> None:
     """Revoke every lease of a server."""
 
     def headers() -> dict[str, str]:
-        # Each request logs in again, because a token may not last for all of them.
+        # Each request logs in again, because a token may expire before the last request.
         return as_user.root_headers(endpoint) if as_user.RECIPES_TOKENS else {}
 
     with closing(HTTPConnection(endpoint, timeout=30)) as gateway:
@@ -50,7 +50,8 @@ def revoke_all(endpoint: str) -> None:
             gateway.request("POST", "/v3/lease/revoke", json.dumps(lease), headers())
             answer = gateway.getresponse()
             text = answer.read()
-            assert answer.status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND), text  # it may have expired meanwhile
+            # The lease may have expired since it was listed.
+            assert answer.status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND), text
 
 
 def _keep_noted(self: SpareLeases, ttl: int, keeper: LeaseKeeper, granted_at: float) -> bool:

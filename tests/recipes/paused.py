@@ -87,7 +87,7 @@ def contests(seed: int, count: int) -> list[str]:
     ]
 
 
-# the process that is stopped
+# The child process, which holds the locks and is paused with SIGSTOP.
 
 
 async def hold(kv: Client, name: str, seed: int, ready: asyncio.Semaphore) -> dict[str, Any]:
@@ -102,7 +102,8 @@ async def hold(kv: Client, name: str, seed: int, ready: asyncio.Semaphore) -> di
         await kv.txn(when=guard, then=[Put(f"results/{name}", held.key)])
 
     make = MAKERS[name.partition("-")[0]]
-    while held is None:  # again, if this process got no time for so long that it was lost before it was held
+    # Retry if this process was starved of CPU for so long that its session expired during the acquire.
+    while held is None:
         try:
             async with make(kv, f"held/{name}", ttl=rng.randint(2, 4), on_lost=rng.choice(["cancel", "event"])) as held:
                 ready.release()
@@ -128,7 +129,7 @@ async def holder(endpoint: str, namespace: str, seed: int, count: int) -> None:
             print(json.dumps(report), flush=True)
 
 
-# the one that stops it
+# The parent process, which pauses the child and takes over its locks.
 
 
 async def batch(endpoint: str, namespace: str, seed: int, count: int, summary: Summary) -> None:
@@ -152,7 +153,8 @@ async def batch(endpoint: str, namespace: str, seed: int, count: int, summary: S
                 MAKERS[name.partition("-")[0]](kv, f"held/{name}", session=session, on_lost="event") for name in names
             ]
             takers = [asyncio.ensure_future(place.__aenter__()) for place in places]
-            await asyncio.sleep(random.Random(seed).uniform(0, 0.5))  # any moment will do
+            # Pause the child at a random moment. The test does not depend on this delay.
+            await asyncio.sleep(random.Random(seed).uniform(0, 0.5))
             early = {name for name, taker in zip(names, takers, strict=True) if taker.done()}
             process.send_signal(signal.SIGSTOP)
             tokens = {name: (await taker).fencing_token for name, taker in zip(names, takers, strict=True)}

@@ -72,7 +72,8 @@ async def test_async_client_background_tasks_do_not_inherit_the_callers_context_
 
     async with AsyncExitStack() as opened:
         await asyncio.create_task(request())
-        await asyncio.sleep(0)  # the finished request's callbacks
+        # Let the finished task's done callbacks run.
+        await asyncio.sleep(0)
         assert heirs(namespace) == []
 
 

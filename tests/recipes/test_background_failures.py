@@ -42,7 +42,8 @@ async def test_failure_is_logged_while_the_owner_holds_the_task_and_not_again(ca
     await asyncio.wait({task})
     assert caplog.messages == ["unexpected error in the background task cleaner: KeyError('a bug')"]
     del task
-    await asyncio.sleep(0)  # The loop drops its last reference in this iteration.
+    # The event loop drops its last reference to the task in this iteration.
+    await asyncio.sleep(0)
     gc.collect()
     assert logged_errors(caplog) == ["KeyError"]
 

@@ -85,7 +85,8 @@ async def test_client_is_closed_even_if_close_is_cancelled(endpoint: str, steps:
     closing.cancel()
     with pytest.raises(asyncio.CancelledError):
         await closing
-    if steps:  # else it did not begin
+    # If the task was cancelled before its first step, closing never began.
+    if steps:
         with pytest.raises(RuntimeError, match="the client is closed"):
             await kv.get("k")
         assert asyncio.all_tasks() == tasks
@@ -102,7 +103,8 @@ async def test_cancelled_config_publish_is_atomic(kv: Client, moment: Moment) ->
         try:
             await store.publish(f'{{"size": {next(sizes)}}}')
         except ConfigConflictError:
-            pass  # the one that was cancelled before has arrived only now
+            # The previous, cancelled publish has reached the server only now.
+            pass
 
     async def done(_: None) -> None:
         pass
@@ -110,6 +112,7 @@ async def test_cancelled_config_publish_is_atomic(kv: Client, moment: Moment) ->
     async def check(number: int, outcome: str) -> None:
         current = await store.current()
         assert current is not None
-        assert current.action == "publish", (number, outcome)  # the document never comes without its entry
+        # The document is never stored without its history entry.
+        assert current.action == "publish", (number, outcome)
 
     await at_every_await(run, check, moment=moment, unless_done=done)

@@ -16,8 +16,10 @@ ROOT = re.compile(
     r"|@(history|schema|staged|refused)"
 )
 ALLOWED = {
-    ("formats.py", "services/"),  # part of the public record format; discovery/keys.py imports it
-    ("primitives/double_barrier.py", "groups/"),  # a segment under the barrier's name, not the root
+    # This prefix is part of the public record format, and discovery/keys.py imports it from there.
+    ("formats.py", "services/"),
+    # This is a segment under the barrier's own name, and not the root prefix of groups.
+    ("primitives/double_barrier.py", "groups/"),
 }
 
 
@@ -27,13 +29,14 @@ def test_recipe_key_prefix_literals_appear_only_in_key_layout_modules() -> None:
         name = path.relative_to(PACKAGE).as_posix()
         if path.name == "keys.py" and not name.startswith("ctl/console/"):
             continue
-        if (
-            name == "client/transport/permission_advice.py"
-        ):  # below the recipes; its own test compares it with all grants
+        # This module is in a layer below the recipes, so it cannot import their keys. Its own test checks its copies of
+        # the prefixes against all grants.
+        if name == "client/transport/permission_advice.py":
             continue
         for node in ast.walk(ast.parse(path.read_bytes())):
             if isinstance(node, ast.Constant) and isinstance(node.value, str | bytes):
                 text = node.value if isinstance(node.value, str) else node.value.decode("latin-1")
-                if " " not in text and ROOT.search(text):  # prose may mention a root
+                # Strings with spaces are prose, which may mention a root prefix.
+                if " " not in text and ROOT.search(text):
                     found.add((name, text))
     assert found == ALLOWED

@@ -9,7 +9,7 @@ import pytest
 from recipes import HotConfig, Message, Registry, Topic
 from recipes.testing import EmbeddedCluster
 
-# The whole run has one cluster; each test gets it healed.
+# All tests share one cluster, which the kv_cluster fixture heals for each test.
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 

@@ -22,15 +22,15 @@ CLIENT_ATTRIBUTES = {"_core", "_problems"}
 """Every package may read these."""
 
 READERS = {
-    "_cache": {"service"},  # of a configuration or a discovery view
-    "_format": {"ctl"},  # of a configuration store
-    "_full_key": {"locks"},  # of a leased key, such as a contender
-    "_is_acknowledged": {"integrations"},  # of a job or a delivery, for the inbox
-    "_return_signal": {"integrations", "pubsub"},  # of a job or a delivery, for the inbox and for a batch
-    "_runtime": {"ctl", "integrations", "testing"},  # of a service
-    "_store": {"integrations", "service"},  # of a queue
-    "_tags": {"ctl", "testing"},  # of a discovery view
-    "_views": {"ctl"},  # of a service
+    "_cache": {"service"},  # This is an attribute of a configuration or a discovery view.
+    "_format": {"ctl"},  # This is an attribute of a configuration store.
+    "_full_key": {"locks"},  # This is an attribute of a leased key, such as a contender.
+    "_is_acknowledged": {"integrations"},  # The inbox reads this attribute of a job or a delivery.
+    "_return_signal": {"integrations", "pubsub"},  # The inbox and batches read this attribute of a job or a delivery.
+    "_runtime": {"ctl", "integrations", "testing"},  # This is an attribute of a service.
+    "_store": {"integrations", "service"},  # This is an attribute of a queue.
+    "_tags": {"ctl", "testing"},  # This is an attribute of a discovery view.
+    "_views": {"ctl"},  # This is an attribute of a service.
 }
 """The other packages that may read an attribute. Its underscore only hides it from applications."""
 
@@ -94,11 +94,13 @@ def violations(sources: Mapping[str, str]) -> list[str]:
                     accesses.append((path, node))
                 elif is_own(node) and isinstance(node.ctx, ast.Store):
                     owners[node.attr].add(package)
-    owners["_core"] = {"client"}  # other packages have attributes of this name too
+    # Other packages also have attributes named _core, but the client's is the one that counts here.
+    owners["_core"] = {"client"}
 
     found = []
     for path, access in accesses:
-        packages = owners[access.attr]  # empty for the standard library and dependencies
+        # The set is empty for attributes of the standard library and of dependencies.
+        packages = owners[access.attr]
         if packages and package_of(path) not in packages:
             found.append(f"{path}:{access.lineno}: {ast.unparse(access)}")
     return found

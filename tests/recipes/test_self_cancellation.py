@@ -81,7 +81,8 @@ async def test_cancellation_by_the_recipe_is_no_failure_even_if_the_handler_repl
             await asyncio.Future()
         except asyncio.CancelledError:
             ended.set()
-            raise asyncio.CancelledError from None  # as gather(return_exceptions=True) may
+            # Replace the cancellation with a new CancelledError, as gather(return_exceptions=True) may do.
+            raise asyncio.CancelledError from None
 
     if cause == "lost claim":
         source = Queue(kv, "mail", max_tries=1)

@@ -64,7 +64,8 @@ async def test_views_resync_and_watches_raise_when_the_store_is_replaced(
     async with Client(stores[0], timeout=30) as old, Client(stores[1], timeout=30) as new, Client(proxy.endpoint) as kv:
         for name in ("gone", "same", "x"):
             await old.put(f"app/{name}", "1")
-            await new.put("app/same" if name == "same" else "fill", "1")  # app/same at the same revision in both
+            # The filler writes give app/same the same revision in both stores.
+            await new.put("app/same" if name == "same" else "fill", "1")
         await old.put("config", '{"size": 1}')
         await advance(old, 10)
         async with (
@@ -106,7 +107,8 @@ async def test_views_resync_and_watches_raise_when_the_store_is_replaced(
                 async with asyncio.timeout(SECONDS):
                     while (leader := await anext(leaders)) is None or leader.text != "bob":
                         pass
-                async with kv.watch("app/", prefix=True) as events:  # from here on all is as ever
+                # From here on, new watches and the cache work normally on the new store.
+                async with kv.watch("app/", prefix=True) as events:
                     await new.put("app/x", "3")
                     assert (await events.next(SECONDS)).text == "3"
                 await cache.wait_for(lambda cache: cache["app/x"].text == "3", timeout=SECONDS)
@@ -124,7 +126,8 @@ async def test_view_gets_a_change_that_a_restored_store_made_below_the_resumed_r
         await advance(old, 3)
         await new.put("app/x", "after the restore")
         await advance(new, 3)
-        async with Cache(kv, "app") as cache, kv.watch("app/"):  # the cache's watch runs too: same stream, older
+        # Once the second watch has started, so has the cache's, which was requested earlier on the same stream.
+        async with Cache(kv, "app") as cache, kv.watch("app/"):
             proxy.redirect(stores[1])
             await cache.wait_for(lambda cache: cache["app/x"].text == "after the restore", timeout=SECONDS)
 
@@ -138,7 +141,8 @@ async def test_view_notices_that_a_restored_store_deleted_another_key_than_the_o
             for key in ("app/a", "app/b", "app/newest"):
                 await store.put(key, "in the backup")
             await store.delete(deleted)
-        async with Cache(kv, "app") as cache, kv.watch("app/"):  # the cache's watch runs too: same stream, older
+        # Once the second watch has started, so has the cache's, which was requested earlier on the same stream.
+        async with Cache(kv, "app") as cache, kv.watch("app/"):
             proxy.redirect(stores[1])
             await cache.wait_for(lambda cache: "app/a" in cache and "app/b" not in cache, timeout=SECONDS)
 
@@ -210,7 +214,8 @@ async def test_client_detects_a_replaced_store_but_not_a_compacted_one_as_a_diff
         await advance(kv, 5)
         await advance(other, 2)
         identity, elsewhere = (StoreIdentity(client._core.channel) for client in (kv, other))
-        assert await identity.check([b"k"]) is StoreChange.NONE  # nothing is known yet
+        # No change is reported, because the client has recorded nothing about the store yet.
+        assert await identity.check([b"k"]) is StoreChange.NONE
 
         async def check() -> tuple[StoreChange, StoreChange]:
             elsewhere.revision, elsewhere.record = identity.revision, identity.record
@@ -219,10 +224,12 @@ async def test_client_detects_a_replaced_store_but_not_a_compacted_one_as_a_diff
         await identity.learn_record(b"k", b"")
         assert identity.record is not None
         assert await check() == (StoreChange.NONE, StoreChange.REWOUND)
-        await kv.delete("k")  # the record is gone, its revision can be read
+        # The key that identifies the store is deleted, but can still be read at its old revision.
+        await kv.delete("k")
         assert await check() == (StoreChange.NONE, StoreChange.REWOUND)
         await advance(kv, 5)
-        await compact(kv)  # it cannot any more: the revision alone tells
+        # After the compaction that key cannot be read, so only the revision distinguishes the stores.
+        await compact(kv)
         identity.saw((await kv.range("k")).revision)
         assert await check() == (StoreChange.NONE, StoreChange.REWOUND)
         await advance(other, 20)

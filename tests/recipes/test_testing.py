@@ -40,7 +40,8 @@ async def test_embedded_node_is_an_async_context_manager() -> None:
 async def test_cancelled_embedded_cluster_start_leaves_no_member_running() -> None:
     cluster = EmbeddedCluster(1)
     start = asyncio.create_task(cluster.__aenter__())
-    await asyncio.sleep(0)  # it has begun
+    # Let the task begin to start the cluster.
+    await asyncio.sleep(0)
     start.cancel()
     with pytest.raises(asyncio.CancelledError):
         await start
@@ -53,7 +54,8 @@ async def test_embedded_cluster_over_tls_can_be_partitioned_and_healed() -> None
     async with EmbeddedCluster(3, tls=True) as cluster:
         follower, other = cluster.followers()
         cluster.partition(follower)
-        async with Client(other.endpoint, tls=cluster.tls, timeout=30) as kv:  # not by the one that is cut off
+        # Write through a member of the majority, and not through the one that is cut off.
+        async with Client(other.endpoint, tls=cluster.tls, timeout=30) as kv:
             await kv.put("k", "v")
         cluster.heal()
         async with Client(follower.endpoint, tls=cluster.tls, timeout=30) as there:
@@ -78,7 +80,8 @@ async def test_fault_injection_proxy_can_delay_requests_and_responses_independen
         assert (await events.next(60)).text == "1"
         proxy.hold_answers()
         write = asyncio.ensure_future(kv.put("k", "2"))
-        assert (await events.next(60)).text == "2"  # it arrived, and the answer does not
+        # The write has been applied, but the proxy still holds its response.
+        assert (await events.next(60)).text == "2"
         assert not write.done()
         proxy.restore()
         await write
@@ -98,7 +101,8 @@ def test_simulated_network_close_ends_idle_connections_before_and_after_tls_hand
         with Network() as network:
             network.speak_tls(member.cert, member.key, authority.file)
             port = network.open_port()
-            network.add(1, port, behind_port=1)  # never reached: nobody sends a request
+            # The target port is never used, because the test sends no request.
+            network.add(1, port, behind_port=1)
             before_handshake, after_handshake = (
                 sockets.enter_context(socket.create_connection(("127.0.0.1", port), timeout=30)) for _ in range(2)
             )
@@ -107,7 +111,8 @@ def test_simulated_network_close_ends_idle_connections_before_and_after_tls_hand
         for connection in (before_handshake, after_handshake):
             connection.settimeout(30)
             with suppress(ConnectionError):
-                while connection.recv(4096):  # times out if it was left open
+                # This times out if the network has left the connection open.
+                while connection.recv(4096):
                     pass
 
 

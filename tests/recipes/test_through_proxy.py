@@ -23,7 +23,8 @@ TESTS = (
 
 
 @pytest.mark.processes
-@pytest.mark.timeout(600)  # it runs whole files of tests
+# The test needs a long timeout, because it runs whole test files.
+@pytest.mark.timeout(600)
 def test_recipe_tests_pass_through_the_grpc_proxy(record_property: Callable[[str, object], None]) -> None:
     folder = Path(__file__).parent
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *(str(folder / test) for test in TESTS)]

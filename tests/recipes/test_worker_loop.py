@@ -148,7 +148,8 @@ async def test_worker_loop_survives_an_outage_longer_than_the_session_ttl(
         await handled.put(job.text)
 
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.5) as kv:
-        proxy.cut()  # it starts while the servers are away
+        # The worker starts while the cluster is unreachable.
+        proxy.cut()
         running = Fleet(kv, kind).run(handler, ttl=2)
         await asyncio.sleep(1)
         proxy.restore()
@@ -259,7 +260,8 @@ async def test_queue_retry_requeues_dead_letters(kv: Client) -> None:
         assert await queue.retry() == 2
         assert await queue.retry() == 0
         found = await kv.range("queues/mail/ready/", prefix=True)
-        assert [item.lease_id for item in found] == [0, 0]  # what is back stays
+        # Requeued items have no lease, so they do not expire as dead letters do.
+        assert [item.lease_id for item in found] == [0, 0]
         await revoke_keeping(kv)
 
 
@@ -276,7 +278,8 @@ async def test_job_claim_and_release_honour_timeouts_during_an_outage(
         first, second = await anext(jobs), await anext(jobs)
         proxy.cut()
         with short_timeout(kv, 1):
-            async with asyncio.timeout(SECONDS):  # far from the ttl
+            # This limit is far below the TTL, so the test fails if any call waits for the session to expire.
+            async with asyncio.timeout(SECONDS):
                 with pytest.raises(AcquireTimeoutError):
                     await (jobs.claim(timeout=0.2) if kind == "queue" else jobs.next(timeout=0.2))
                 with pytest.raises(ConnectionError):

@@ -53,4 +53,5 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     worker = getattr(session.config, "workerinput", {}).get("workerid")
     if worker is not None:
         stacks = Path(os.environ[CRASHES_VARIABLE], worker)
-        faulthandler.enable(file=os.open(stacks, os.O_WRONLY | os.O_CREAT))  # open as long as the process
+        # The file stays open for the life of the process.
+        faulthandler.enable(file=os.open(stacks, os.O_WRONLY | os.O_CREAT))

@@ -47,7 +47,8 @@ class DatabaseServer:
     def __init__(self, *, durable: bool = False) -> None:
         self.port = free_port()
         self._durable = durable
-        self._user = "nobody" if os.geteuid() == 0 else None  # neither server runs as root
+        # Neither database server runs as root, so they are started as the system user "nobody".
+        self._user = "nobody" if os.geteuid() == 0 else None
         self._process: subprocess.Popen[bytes] | None = None
 
     @classmethod
@@ -133,7 +134,8 @@ class PostgreSQL(DatabaseServer):
     """PostgreSQL, with the user ``postgres`` and no password."""
 
     PACKAGE = "postgresql"
-    STOP_SIGNAL = getattr(signal, "SIGQUIT", signal.SIGTERM)  # unlike SIGKILL, it also ends the backends
+    # Unlike SIGKILL, SIGQUIT also ends PostgreSQL's child processes.
+    STOP_SIGNAL = getattr(signal, "SIGQUIT", signal.SIGTERM)
 
     @classmethod
     def program(cls) -> str | None:

@@ -76,7 +76,7 @@ class Recorder:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._seconds[file_of(report.nodeid)] += report.duration
-        # xdist itself makes the report of a worker that has crashed.
+        # The report of a crashed worker is created by xdist itself, and has no cpu_seconds.
         self._cpu_seconds[file_of(report.nodeid)] += getattr(report, "cpu_seconds", 0)
 
     def pytest_sessionfinish(self) -> None:

@@ -17,9 +17,11 @@ from tests.support.waiting import until
 
 def _command_lines() -> Iterator[tuple[int, bytes]]:
     """Yield each process's PID and its arguments, joined by spaces."""
-    if sys.platform == "linux":  # minimal images have no ps
+    # Read /proc on Linux, because minimal container images have no ps.
+    if sys.platform == "linux":
         for name in filter(str.isdigit, os.listdir("/proc")):
-            with suppress(OSError), open(f"/proc/{name}/cmdline", "rb") as file:  # it may have exited
+            # The process may have exited since the listing.
+            with suppress(OSError), open(f"/proc/{name}/cmdline", "rb") as file:
                 yield int(name), file.read().removesuffix(b"\0").replace(b"\0", b" ")
     else:
         for line in subprocess.check_output(["ps", "-Aww", "-o", "pid=", "-o", "command="]).splitlines():
@@ -80,7 +82,8 @@ def end_servers(data_dir: Path) -> None:
 
     def are_gone() -> bool:
         if os.name != "posix":
-            with suppress(OSError, ValueError):  # it has exited, or has not written its PID yet
+            # The server may have exited, or may not have written its PID yet.
+            with suppress(OSError, ValueError):
                 if is_running(data_dir):
                     kill_server(data_dir)
             return not is_running(data_dir)

@@ -53,7 +53,8 @@ async def garbage_left_by(*classes: type) -> set[str]:
         in_use.update(_name_of(item) for item in gc.get_objects() if issubclass(type(item), classes))
         return not in_use
 
-    await asyncio.sleep(0)  # the callback that has woken this task may still refer to an error
+    # Yield once, because the callback that woke this task may still refer to an exception.
+    await asyncio.sleep(0)
     try:
         await eventually(are_gone)
     except AssertionError:

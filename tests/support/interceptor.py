@@ -64,7 +64,8 @@ class Requests:
         self._plans: defaultdict[str, deque[Callable[[Send], Awaitable[bytes]]]] = defaultdict(deque)
         intercept(monkeypatch, client, self._handle)
         monkeypatch.setattr(retry, "backoff_seconds", self._back_off)
-        monkeypatch.setattr(watch, "LEARN_SECONDS", NEVER)  # Otherwise a slow test would count that read too.
+        # Disable the delayed read that identifies the store, which a slow test would otherwise count.
+        monkeypatch.setattr(watch, "LEARN_SECONDS", NEVER)
 
     def _back_off(self, failures: int, *args: Any, **options: Any) -> float:
         self.backoffs.append(failures)

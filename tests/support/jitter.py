@@ -48,7 +48,7 @@ class DelayLine:
     """Runs callbacks in order, each a fixed time after it was added."""
 
     def __init__(self, rng: Random) -> None:
-        # Half of the lines have no delay, because a race needs one side that is fast.
+        # Half of the delay lines have no delay, because a race needs one fast side.
         self._seconds = rng.choice([0, rng.uniform(*LAG_SECONDS)])
         self._held: deque[Callable[[], None]] = deque()
 

@@ -93,7 +93,8 @@ def _no_registry_entries() -> Iterator[None]:
         return [description for key, description in registries.entries().items() if key not in before]
 
     if found := left():
-        # A broken right must fail its test whether or not a garbage collection would remove it in time.
+        # A right (a held lock, leadership or claim) whose key_in_use() raises must fail the test, even if a garbage
+        # collection would remove it.
         assert not any(description.startswith(registries.BROKEN_RIGHTS) for description in found), _describe(found)
         # Weak registries drop garbage only when it is collected, and another thread may be about to remove its entry.
         gc.collect()

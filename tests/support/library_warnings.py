@@ -35,7 +35,8 @@ def _recorded_warnings(tmp_path_factory: pytest.TempPathFactory, monkeypatch: py
     directory = tmp_path_factory.mktemp("warnings")
     shutil.copy(warning_recorder.__file__, directory / "sitecustomize.py")
     monkeypatch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
-    monkeypatch.setattr(logging, "_logRecordFactory", logging.getLogRecordFactory())  # This restores it afterwards.
+    # This makes monkeypatch restore the record factory, which the next line replaces.
+    monkeypatch.setattr(logging, "_logRecordFactory", logging.getLogRecordFactory())
     warning_recorder.record_in(directory)
     path = directory / warning_recorder.FILE_NAME
     path.touch()

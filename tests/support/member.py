@@ -91,7 +91,8 @@ def make_member(
     """
     with ExitStack() as patches:
         patches.enter_context(mock.patch.object(data_dir, "Wal", _SmallLog))
-        patches.enter_context(mock.patch.object(wal_pairing, "token_hex", lambda size: "00" * size))  # runs repeat
+        # Replace the random token with a constant, so that runs are reproducible.
+        patches.enter_context(mock.patch.object(wal_pairing, "token_hex", lambda size: "00" * size))
         if settings is not None:
             patches.enter_context(mock.patch.object(assembly, "EngineSettings", return_value=settings))
         parts = assembly.assemble(config, fs, rng, view)
@@ -126,7 +127,8 @@ class _HandLoop:
         return self
 
     def call_later(self, delay: float, callback: Callable[[], object]) -> _HandLoop:
-        return self  # ticks are a step of their own
+        # Timers never fire, because the test advances ticks in a separate step.
+        return self
 
     def cancel(self) -> None:
         pass

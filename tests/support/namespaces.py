@@ -42,7 +42,8 @@ def boot(
     assert process.stdout is not None
     line = process.stdout.readline()
     assert line, f"{script[0]} ended before its machine was up"
-    stack.callback(process.wait)  # after Ctrl-C, Popen does not wait, and busy control groups cannot be removed
+    # Wait explicitly: after Ctrl-C, Popen does not wait, and a control group cannot be removed while it has processes.
+    stack.callback(process.wait)
     stack.callback(os.kill, int(line), signal.SIGKILL)
     return int(line)
 
@@ -55,7 +56,8 @@ def inside(pid: int) -> list[str]:
 def _new_cgroup(stack: ExitStack, parent: Path) -> Path:
     cgroup = Path(tempfile.mkdtemp(prefix="kvserver-test-", dir=parent))
     stack.callback(_remove, cgroup)
-    if not (parent / "cgroup.controllers").exists():  # version 1 begins without processors and memory
+    # With cgroup v1, a new group has no CPUs or memory nodes until they are copied from its parent.
+    if not (parent / "cgroup.controllers").exists():
         for name in ("cpuset.cpus", "cpuset.mems"):
             if (parent / name).exists():
                 (cgroup / name).write_text((parent / name).read_text())

@@ -65,7 +65,8 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     reports = runtestprotocol(item, nextitem=nextitem, log=False)
     failed = [report for report in reports if report.failed]
     rerun = (
-        0 < len(failed) == len(_errors)  # a strict xfail that passes fails without an error
+        # A strict xfail test that passes is a failure without an exception, and must not be rerun.
+        0 < len(failed) == len(_errors)
         and _IS_RERUN not in item.stash
         and all(is_infrastructure(error, etcd_panicked=bool(etcd.panics)) for error in _errors)
     )
@@ -76,7 +77,8 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     if rerun:
         item.stash[_IS_RERUN] = True
-        item.ihook.pytest_runtest_protocol(item=item, nextitem=nextitem)  # through the hook, for a new timeout
+        # Rerun through the hook, so that the test gets a new timeout.
+        item.ihook.pytest_runtest_protocol(item=item, nextitem=nextitem)
     return True
 
 
@@ -103,7 +105,8 @@ def _collect_leftovers() -> None:
     if _errors:
         with patch.object(sys, "unraisablehook", lambda unraisable: None):
             _errors.clear()
-            for name in ("last_exc", "last_type", "last_value", "last_traceback"):  # pytest sets them for debuggers
+            # pytest stores the last exception in these attributes for debuggers, which keeps its frames alive.
+            for name in ("last_exc", "last_type", "last_value", "last_traceback"):
                 vars(sys).pop(name, None)
             gc.collect()
 

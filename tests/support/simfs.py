@@ -50,7 +50,7 @@ class Image:
         return Image({name: content for name, content in self.files.items() if name != path}, self.directories)
 
 
-# -- operations and changes -------------------------------------------------------------------------------------------
+# Operations, and the changes that they make to the disk.
 
 # An operation is one of these tuples; the journal is a list of them.
 Operation = (
@@ -63,8 +63,8 @@ Operation = (
     | tuple[Literal["sync"], int]  # inode
     | tuple[Literal["sync_range"], int, int, int]  # inode, start, end
     | tuple[Literal["sync_dir"], str]
-    | tuple[Literal["lose"], int]  # inode: a sync failed, what is pending will never be durable
-    | tuple[Literal["mark"], object]  # no effect: something the test wants to find again, an acknowledgement
+    | tuple[Literal["lose"], int]  # inode; after a failed sync, its pending writes never become durable
+    | tuple[Literal["mark"], object]  # a test's marker in the journal, such as for an acknowledgement
 )
 
 
@@ -187,7 +187,7 @@ class Disk:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         return found
 
-    # Hot in simulations: one call an operation.
+    # Simulations call this method for every operation, so it has to be fast.
     def apply(self, operation: Operation) -> None:
         """Carries an operation out."""
         match operation:
@@ -252,7 +252,7 @@ class Disk:
                 change.apply(file.durable)
         file.pending = kept
 
-    # -- power loss ---------------------------------------------------------------------------------------------------
+    # What is visible now, and what can remain after a power loss.
 
     def seen(self) -> Image:
         """What programs see: what is left if nothing is lost."""
@@ -380,7 +380,7 @@ def crash_points(journal: Sequence[Operation], start: Image | None = None) -> It
         disk.apply(operation)
 
 
-# -- faults -----------------------------------------------------------------------------------------------------------
+# Faults that tests can inject.
 
 
 @dataclass(slots=True)
@@ -459,7 +459,8 @@ class SimFile:
                     fs.apply(("sync_range", self._inode, offset, end))
                 else:
                     fs.apply(("lose", self._inode))
-                    if outcome == "lost":  # the pages were thrown away: what lay there before is seen again
+                    # The kernel has dropped the dirty pages, so reads see the previous content again.
+                    if outcome == "lost":
                         file = self._file()
                         was = bytes(file.durable[offset:end]).ljust(len(data), b"\0")
                         fs.apply(("write", self._inode, offset, was))
@@ -468,7 +469,9 @@ class SimFile:
         return len(data)
 
     def start_writeback(self, offset: int, size: int) -> None:
-        self._file(write=True)  # whether unsynced bytes survive is left to chance anyway
+        # Only check the file. A simulated crash decides at random which unsynced bytes survive, so a writeback changes
+        # nothing.
+        self._file(write=True)
 
     def fdatasync(self) -> None:
         self._file(write=True)
@@ -541,7 +544,7 @@ class SimFileSystem:
         self.last_outcome = "cached"
         self._crash_at: int | None = None
 
-    # -- what tests do to it ------------------------------------------------------------------------------------------
+    # Methods with which tests inject faults and inspect the disk.
 
     def inject(self, fault: Fault) -> Fault:
         """Lets an operation from now on go wrong; returns the fault, whose ``hits`` tell whether it struck."""
@@ -575,14 +578,15 @@ class SimFileSystem:
         """Turns one bit over, on disk and in every cache."""
         file = self.disk.inodes[self.disk.find(path)]
         for content in (file.content, file.durable):
-            if byte < len(content):  # what was written last may not be durable
+            # The durable copy may be shorter, because the latest writes may not have been synced.
+            if byte < len(content):
                 content[byte] ^= 1 << bit
 
     def image(self) -> Image:
         """What programs see."""
         return self.disk.seen()
 
-    # -- machinery ----------------------------------------------------------------------------------------------------
+    # Internal helpers that apply operations and trigger faults.
 
     def apply(self, operation: Operation) -> None:
         """Carries an operation out and keeps it."""
@@ -616,7 +620,7 @@ class SimFileSystem:
             raise OSError(fault.error, os.strerror(fault.error), path)
         return False
 
-    # -- the seam -----------------------------------------------------------------------------------------------------
+    # The file system interface that the server calls.
 
     def open(self, path: str, *, create: bool = False, write: bool = False) -> SimFile:
         self.step("create" if create else "open", path)

@@ -54,7 +54,8 @@ def test_recorded_cpu_time_includes_children_and_module_fixtures(pytester, worke
     )
     options = ["-ptests.support.suites", "-ptests.support.durations", "--suite=main", "--record-durations"]
     pytester.runpytest_subprocess(*options, f"-n{workers}").assert_outcomes(passed=2)
-    pytester.runpytest_subprocess(*options, "test_idle.py").assert_outcomes(passed=1)  # This records nothing.
+    # A run of selected files must not change the recorded times.
+    pytester.runpytest_subprocess(*options, "test_idle.py").assert_outcomes(passed=1)
     stored = json.loads((pytester.path / "cpu_times.json").read_text())
     assert stored["main"]["test_idle.py"] < 1 <= stored["main"]["test_busy.py"]
     assert stored["slow"] == {"test_other.py": 7}

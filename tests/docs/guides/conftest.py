@@ -32,5 +32,6 @@ def reader(installed: Path, tmp_path: Path) -> Iterator[Reader]:
         reader = Reader(site)
         reader.type(blocks(INSTALL)[1])
         yield reader
-        for name, machine in site.machines.items():  # pytest shows it if the test failed
+        # pytest shows this output only if the test failed.
+        for name, machine in site.machines.items():
             print(name, machine.attempt("journalctl -u kvserver -o cat -n 12; tail -n 30 terminals.log").stdout)

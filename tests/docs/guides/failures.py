@@ -43,7 +43,8 @@ def full_quota(reader: Reader) -> None:
     fill = "for n in 1 2 3; do head -c 600000 /dev/zero | kvctl put big/$n || exit; done"
     look_up(on_terminal(reader, fill), "database space exceeded", "quota-full")
     reader.follow("troubleshooting#quota-full")
-    look_up(on_terminal(reader, fill), "database space exceeded", "quota-full")  # all data is live
+    # All stored data is live, so reclaiming space does not help, and the quota has to be raised.
+    look_up(on_terminal(reader, fill), "database space exceeded", "quota-full")
     reader.follow("troubleshooting#raise-the-quota")
     reader.desk.run(f"{fill}; kvctl del --prefix big/")
 
@@ -54,7 +55,7 @@ def full_disk(reader: Reader) -> None:
         "systemctl stop kvserver; cd /var/lib; mv kvserver moved; mkdir kvserver\n"
         "mount -t tmpfs -o size=160m none kvserver; cp -a --sparse=always moved/. kvserver; systemctl start kvserver"
     )
-    # The log reserves its space ahead; giving that back saves writing a whole segment.
+    # The write-ahead log preallocates disk space. Freeing that space saves the test from writing a whole segment.
     member.run("for file in /var/lib/kvserver/member/wal/*.wal; do fallocate --dig-holes $file; done")
     assert "No space left" in member.attempt("cat /dev/zero > /var/lib/kvserver/ballast").stdout
     reader.desk.until("head -c 900000 /dev/urandom | kvctl put big")
@@ -77,7 +78,8 @@ def expired_certificate(reader: Reader) -> None:
 
 
 def unreachable_member(reader: Reader) -> None:
-    reader.site["node1"].run("journalctl --rotate --vacuum-size=1")  # every restart so far has logged the same
+    # Clear the journal, because each earlier restart has logged the message that this check looks for.
+    reader.site["node1"].run("journalctl --rotate --vacuum-size=1")
     reader.site["node3"].run("systemctl stop kvserver")
     screen = on_terminal(reader, "kvctl endpoint health --command-timeout=2s")
     look_up(screen, "is unhealthy", "no-response")
@@ -95,7 +97,7 @@ def lost_majority(reader: Reader) -> None:
 
 
 def wrong_clock(reader: Reader) -> None:
-    # Containers share the kernel's time of day, so the program's own is set.
+    # Containers share the kernel's clock, so the program patches time.time() instead.
     program = (
         "import logging, time; logging.basicConfig(); right = time.time; time.time = lambda: right() + 3600\n"
         "from recipes.sync import Client, Queue\n"

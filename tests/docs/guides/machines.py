@@ -44,7 +44,8 @@ FILES = {
     "etc/login.defs": "USERGROUPS_ENAB yes\n",
     "etc/machine-id": "0123456789abcdef0123456789abcdef\n",
     "etc/ld.so.conf": f"{PYTHON}/lib\n",
-    "etc/systemd/system.conf": "[Manager]\nDefaultStartLimitIntervalSec=0\n",  # tests restart faster than people
+    # The tests restart services faster than systemd's default rate limit allows.
+    "etc/systemd/system.conf": "[Manager]\nDefaultStartLimitIntervalSec=0\n",
     "etc/systemd/system/sysinit.target": "[Unit]\nDefaultDependencies=no\nWants=systemd-journald.service\n",
     "etc/systemd/system/multi-user.target": "[Unit]\nRequires=sysinit.target\nAllowIsolate=yes\n",
     "tools/scp": '#!/bin/bash\nto=${@: -1}\ncp "${@:1:$#-1}" "/machines/${to%%:*}${to#*:}"\n',
@@ -94,7 +95,8 @@ def copy_checkout(folder: Path) -> None:
         shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("__pycache__", "join.token"))
     for file in filter(Path.is_file, ROOT.glob("[!.]*")):
         shutil.copy(file, folder)
-    shutil.copytree(ROOT / "docs" / "reference", folder / "docs" / "reference")  # the package includes one page
+    # The build needs this folder, because the package includes one of its pages.
+    shutil.copytree(ROOT / "docs" / "reference", folder / "docs" / "reference")
 
 
 class Machine:

@@ -53,7 +53,8 @@ def take_part(reader: Reader) -> None:
     assert reader.follow("use-with-other-languages#read-settings-from-a-file").endswith("\nEUR\n")
     assert '"value":"Q0hG"' in reader.follow("use-with-other-languages#read-and-write-keys-over-http")
 
-    # haproxy follows the SRV records: the second instance answers all the time, and gets calls only while registered.
+    # Check that haproxy follows the SRV records. The second instance runs all the time, but must get calls only while
+    # it is registered.
     desk.write("/second/index.php", "second\n")
     desk.run("systemd-run php -S 10.0.0.100:8080 -t /second")
     answers = 'test "$(curl -fsS "127.0.0.1:8002/?[1-8]" | sort -u | xargs)" = '

@@ -23,29 +23,30 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(900)]
 long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make campaign NAME=guides")
 
 NOT_RUN = {
-    "use-with-django",  # tests/docs/test_django_guide.py follows it without containers
-    "push-to-browsers",  # tests/docs/walkthroughs does the same
-    "publish-settings-from-git",  # as does its walkthrough
-    "environments#use-a-namespace",  # these two have walkthroughs too
+    "use-with-django",  # tests/docs/test_django_guide.py runs this guide without containers.
+    # Tests in tests/docs/walkthroughs run the next six guides.
+    "push-to-browsers",
+    "publish-settings-from-git",
+    "environments#use-a-namespace",
     "fastapi-with-a-database",
-    "use-with-tornado",  # as does this one
-    "channels-and-socketio",  # It installs the extras. Its walkthrough runs the chats.
-    "channels-and-socketio#permissions-and-privacy",  # tests/recipes/fanout uses these grants.
-    "short-answers",  # tests/docs/test_short_answers.py runs its answers.
+    "use-with-tornado",
+    "channels-and-socketio",
+    "channels-and-socketio#permissions-and-privacy",  # The tests in tests/recipes/fanout use these grants.
+    "short-answers",  # tests/docs/test_short_answers.py runs this page's samples.
     "short-answers#change-the-log-level-in-all-processes",
     "short-answers#per-tenant-settings",
-    "release-a-canary",  # Its walkthrough runs it.
+    "release-a-canary",  # A test in tests/docs/walkthroughs runs this guide.
     "upgrade-a-cluster#roles-that-are-too-wide",  # tests/compatibility/released/test_roles.py runs it on an old role.
     "trace-and-monitor-services#let-prometheus-discover-your-instances",  # The sidecars' tests run it with Prometheus.
     # These need a container engine. The shop_steps.py files of the compatibility tests run them, except for the push.
     "deploy-your-application#build-the-image",
     "deploy-your-application#run-the-application-with-docker-compose",
     "deploy-your-application#run-the-application-on-kubernetes",
-    "run-on-kubernetes",  # it pushes the image to a registry
+    "run-on-kubernetes",  # This guide pushes the image to a registry.
     # These leave three servers running on fixed ports.
     "deploy-a-cluster#rehearse-on-one-machine",
     "run-without-a-server#rehearse-the-move-on-one-machine",
-    # These need the reader's application. The tests of kvctl run the same commands on their own.
+    # These sections need an application of the reader's own. The tests of kvctl cover the same commands.
     "secure-a-cluster#give-a-service-its-own-role",
     "publish-settings-from-git#detect-drift-in-one-document",
     "change-a-running-system#database-migrations",
@@ -57,7 +58,7 @@ def test_every_how_to_section_with_shell_commands_is_run_by_a_test_or_explicitly
     # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py or tests/docs/walkthroughs.
     names = [name for page in guides for name in sections(page)]
     printed = {name for name in names if any(not code.startswith(("$ ", "# Terminal")) for code in blocks(name))}
-    # Its commands need a broken application; tests/recipes/ctl runs each with real workers.
+    # The commands of the on-call guide need a broken application, so tests/recipes/ctl runs them with real workers.
     printed -= sections(DOCS / "how-to" / "on-call.md").keys()
     files = [*Path(__file__).parent.glob("*.py"), *DOCS.parent.glob("tests/compatibility/foreign/*/steps.py")]
     source = "".join(file.read_text() for file in files)
@@ -69,7 +70,8 @@ def secure_cluster(reader: Reader) -> None:
     reader.follow("static-clusters#issue-the-certificates")
     reader.follow("static-clusters#start-with-tls")
     assert reader.follow("static-clusters#connect-with-tls").count("is healthy") == 3
-    reader.desk.run("ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl put greeting hello")  # where backups come from
+    # The tests of backups expect this key.
+    reader.desk.run("ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl put greeting hello")
 
 
 def add_users(reader: Reader) -> None:
@@ -163,7 +165,8 @@ def test_documented_join_token_deployment_can_be_secured_backed_up_and_restored(
     node1.run("kvctl put greeting spoiled")
     reader.follow("back-up-and-restore#restore-a-backup")
     assert node1.run("kvctl get greeting") == "greeting\nhello\n"
-    node1.until(f"if {write}; then false; fi")  # the saved CAs include the revocation
+    # The write must fail again, because the restored CA files include the certificate's revocation.
+    node1.until(f"if {write}; then false; fi")
 
 
 @long
@@ -218,8 +221,10 @@ def test_documented_systemd_unit_cleanly_stops_an_application_and_its_embedded_s
     desk.run("systemctl stop shop")
     assert desk.run("systemctl show --property Result --value shop") == "success\n"
     assert desk.attempt("grep -x kvserver-embed /proc/*/comm").returncode
-    assert "belongs to user" in desk.attempt(leases).stdout  # root must not start it
-    assert desk.run(f"setpriv --reuid shop {leases}") == "found 0 leases\n"  # the service could release its own
+    # kvctl must refuse to start the service's embedded server as root.
+    assert "belongs to user" in desk.attempt(leases).stdout
+    # No lease is left, which shows that the service could revoke its leases before its server stopped.
+    assert desk.run(f"setpriv --reuid shop {leases}") == "found 0 leases\n"
 
 
 @long

@@ -20,7 +20,8 @@ def test_guide_to_project_layout(tmp_path: Path) -> None:
     copy_project(tmp_path)
     script = tmp_path / "run.py"
     page = ROOT / "docs/how-to/structure-a-project.md"
-    source, text = with_free_ports(f"{script.read_text()}\0{page.read_text()}").split("\0")  # the same ports in both
+    # The script and the page are processed as one text, so that both get the same ports.
+    source, text = with_free_ports(f"{script.read_text()}\0{page.read_text()}").split("\0")
     script.write_text(source)
     with closing(Walkthrough(tmp_path)) as reader:
         reader.read(text)
@@ -42,14 +43,15 @@ def test_tornado_application_with_all_five_recipes_runs_and_passes_its_tests(tmp
     (tmp_path / "payments.py").write_text(payments)
     page = with_free_ports((ROOT / "docs/which-api.md").read_text())
     with closing(Walkthrough(tmp_path)) as reader:
-        reader.read(f"export ASYNC_TEST_TIMEOUT=60\n{page}")  # tornado.testing allows a test only five seconds
+        # By default, tornado.testing allows a test only five seconds.
+        reader.read(f"export ASYNC_TEST_TIMEOUT=60\n{page}")
         reader.finish()
 
 
 def test_strict_mypy_rejects_exactly_the_marked_lines_of_the_typing_sample(tmp_path: Path) -> None:
     _, sample = CODE.findall((ROOT / "docs/which-api.md").read_text())[-1]
     (tmp_path / "sample.py").write_text(sample)
-    # In the repository, mypy reuses what `make lint` has cached about the libraries.
+    # mypy runs in the repository's root, so that it reuses the cache of `make lint`.
     command = [sys.executable, "-m", "mypy", "--strict", tmp_path / "sample.py"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=280, check=False)
     marked = [str(number) for number, line in enumerate(sample.splitlines(), 1) if "# error" in line]

@@ -20,7 +20,8 @@ PAGE = ROOT / "docs/tutorials/use-a-database.md"
 
 @pytest.mark.only_warnings("group 'loyalty' .* is no longer held")
 def test_database_tutorial(tmp_path: Path) -> None:
-    # A walkthrough raises the timeout to a minute. The first shop has to time out, so it gets the default back.
+    # A walkthrough raises the command timeout to a minute. The tutorial's first uvicorn process has to time out, so it
+    # runs with the default.
     page = PAGE.read_text().replace("$ uvicorn", "$ env -u KVCTL_COMMAND_TIMEOUT uvicorn", 1)
     with closing(Walkthrough(tmp_path)) as reader:
         reader.read(with_free_ports(page))
@@ -32,11 +33,12 @@ def test_every_version_of_the_application_passes_strict_mypy(tmp_path: Path) -> 
     for block in LABELLED.finditer(PAGE.read_text()):
         if block["language"] == "python":
             file = tmp_path / block["label"]
-            while file in files:  # the page replaces this file, and no other imports it
+            # The page has several versions of this file. Each can get another name, because no file imports it.
+            while file in files:
                 file = file.with_stem(f"{file.stem}_next")
             file.write_text(block["code"])
             files.append(file)
-    # In the repository, mypy reuses what `make lint` has cached about the libraries.
+    # mypy runs in the repository's root, so that it reuses the cache of `make lint`.
     command = [sys.executable, "-m", "mypy", "--strict", *files]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=280, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -42,7 +42,8 @@ def test_browsers_get_each_message_once_across_a_restart(tmp_path: Path) -> None
         for script in [code for language, code in CODE.findall(page) if language == "js"]:
             driver.switch_to.new_window("tab")
             driver.get(url)
-            driver.execute_cdp_cmd("Runtime.evaluate", {"expression": script})  # as the developer console does
+            # Evaluate the script as the browser's developer console would.
+            driver.execute_cdp_cmd("Runtime.evaluate", {"expression": script})
             tabs.append(driver.current_window_handle)
 
         def shown() -> str:

@@ -100,6 +100,6 @@ def test_release_under_load_on_a_secured_cluster(tmp_path: Path, monkeypatch: py
                 assert load.histories() == {"1.0", "1.0 2.0"}
                 assert release(rollback, {"2.0": 0}, {"1.0", "2.0"}) == pytest.approx(0, abs=3)
                 assert release(finish, {}, {"2.0"}) == pytest.approx(100, abs=3)
-        # The rollback is the only return to the old version.
+        # A caller returns to the old version only at the rollback.
         assert load.histories() == {"1.0 2.0", "1.0 2.0 1.0 2.0"}
         reader.finish()

@@ -36,7 +36,8 @@ def test_tornado_guide_pushes_each_sale_to_a_browser_that_reconnects_after_a_res
             browser.driver.refresh()
             return shown().startswith("Good evening")
 
-        reader.read(f"export ASYNC_TEST_TIMEOUT=60\n{before}")  # tornado.testing allows a test only five seconds
+        # By default, tornado.testing allows a test only five seconds.
+        reader.read(f"export ASYNC_TEST_TIMEOUT=60\n{before}")
         browser.driver.get(url)
         expect("Welcome connected")
         reader.read(after)

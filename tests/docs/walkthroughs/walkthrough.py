@@ -157,7 +157,8 @@ class Walkthrough:
 
     def close(self) -> None:
         for label, terminal in self._terminals.items():
-            print(f"--- {label}\n{terminal.screen()}")  # pytest shows it after a failure
+            # pytest shows this output only if the test failed.
+            print(f"--- {label}\n{terminal.screen()}")
             terminal.close()
         end_servers(self._directory / "data")
 

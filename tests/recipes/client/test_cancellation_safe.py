@@ -107,7 +107,8 @@ async def test_queued_lock_acquire_honours_timeout_and_cancellation(
     leases = in_use(await observer.leases())
     async with patient(proxy, namespace) as kv, Lock(observer, "x") as held:
 
-        async def names_the_holder() -> bool:  # it cannot when its time has passed before it is in line
+        async def names_the_holder() -> bool:
+            # The error cannot name the holder if the timeout expires before the contender has joined the queue.
             with pytest.raises(AcquireTimeoutError) as raised:
                 await Lock(kv, "y", ttl=TTL).acquire(timeout=0.2)
             return "it is held by ada" in str(raised.value)
@@ -235,14 +236,16 @@ async def test_late_write_of_a_cancelled_lock_acquire_is_deleted_without_ending_
         async with observer.watch("x", prefix=True) as events:
             proxy.hold_requests()
             acquiring = asyncio.ensure_future(Lock(kv, "x", session=session).acquire())
-            await asyncio.wait({acquiring}, timeout=0.1)  # its request is on its way
+            # Give the acquire time to send its request.
+            await asyncio.wait({acquiring}, timeout=0.1)
             acquiring.cancel()
             await asyncio.wait({acquiring})
             proxy.drop()
             proxy.restore()
-            repeated = await events.next(30)  # to know the outcome
+            # The cancelled acquire repeats its write to learn the outcome, and then deletes the key.
+            repeated = await events.next(30)
             assert (await events.next(30)).is_delete
-            # The attempt as it would arrive from the buffers of the broken connection.
+            # Simulate the original request arriving late, from the buffers of the broken connection.
             await observer.put(repeated.key, "late", lease=session)
             assert not (await events.next(30)).is_delete
             assert (await events.next(30)).is_delete

@@ -26,7 +26,8 @@ async def fill(kv: Client) -> None:
 async def under_way(kv: Client) -> asyncio.Task[object]:
     """Return a long txn that the server has got."""
     reading = asyncio.ensure_future(kv.txn(then=LONG_READS))
-    await asyncio.sleep(0)  # it is sent now
+    # Let the task send its request.
+    await asyncio.sleep(0)
     await kv.get("behind it")
     return reading
 

@@ -30,7 +30,8 @@ async def test_reads_are_retried_after_a_lost_connection(endpoint: str, namespac
         await kv.put("k", "v")
         proxy.hold_answers()
         reads = [asyncio.ensure_future(kv.get("k")) for _ in range(10)]
-        await asyncio.sleep(0)  # they are sent now
+        # Let the tasks send their requests.
+        await asyncio.sleep(0)
         proxy.drop()
         proxy.restore()
         assert [item.text for item in await asyncio.gather(*reads) if item] == ["v"] * 10
@@ -43,7 +44,8 @@ async def test_write_with_a_lost_response_is_not_retried(endpoint: str, namespac
         async with observer.watch("k") as events:
             proxy.hold_answers()
             write = asyncio.ensure_future(kv.put("k", "second"))
-            assert (await events.next(60)).text == "second"  # it happened, and the answer is held
+            # The write has been applied, but the proxy still holds its response.
+            assert (await events.next(60)).text == "second"
             proxy.drop()
             proxy.restore()
             with pytest.raises(OutcomeUnknownError, match="may or may not"):
@@ -73,7 +75,8 @@ async def test_unsent_write_waits_for_the_server_and_is_applied_once(endpoint: s
         proxy.cut()
         write = asyncio.ensure_future(kv.put("k", "v", timeout=10))
         done, _ = await asyncio.wait({write}, timeout=0.2)
-        if not done:  # else it had been sent before the cut was seen
+        # If the write has already failed, the client sent it before it noticed the cut.
+        if not done:
             proxy.restore()
             await write
             item = await kv.get("k")
@@ -103,7 +106,8 @@ async def test_outage_raises_unavailable_and_the_client_recovers(endpoint: str, 
         await kv.put("k", "v", timeout=SECONDS_MAX)
         proxy.cut()
         with pytest.raises(UnavailableError):
-            while True:  # the first may still be answered by the connection that is about to break
+            # Loop, because the first read may still succeed on the connection that is about to break.
+            while True:
                 await kv.get("k")
         proxy.restore()
         assert await kv.get("k", timeout=SECONDS_MAX) is not None
@@ -124,7 +128,8 @@ async def test_client_fails_over_when_an_endpoint_dies(endpoint: str, namespace:
 
 async def test_connection_is_usable_after_a_cancelled_call(kv: Client) -> None:
     for _ in range(20):
-        task = asyncio.ensure_future(kv.put("cancelled", "v"))  # it may happen, now or later
+        # The cancelled write may still be applied, now or later.
+        task = asyncio.ensure_future(kv.put("cancelled", "v"))
         await asyncio.sleep(0)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

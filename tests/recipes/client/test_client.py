@@ -59,7 +59,8 @@ async def test_client_round_trips_binary_keys_and_values_and_rejects_other_types
     item = (await kv.range("", prefix=True)).first
     assert item is not None
     assert item.raw_key == b"\xff\x00"
-    assert (await kv.get(item.key)) == item  # the text form of the key finds it again
+    # A key that is not valid UTF-8 can still be looked up by its string form.
+    assert (await kv.get(item.key)) == item
     with pytest.raises(UnicodeDecodeError):
         _ = item.text
     with pytest.raises(TypeError, match="value: expected a str"):
@@ -118,7 +119,8 @@ async def test_scan_reads_pages_of_one_revision(kv: Client) -> None:
     seen = []
     async for item in kv.scan("s/", page_keys=3):
         seen.append(item.key)
-        await kv.put(f"s/{len(seen)}x", "")  # later than the scan's revision
+        # The scan must not return this key, which is written after the scan's revision.
+        await kv.put(f"s/{len(seen)}x", "")
     assert seen == [f"s/{number}" for number in range(7)]
 
 
@@ -298,7 +300,8 @@ async def test_client_rejects_invalid_timeouts(arguments: dict[str, float]) -> N
 @pytest.mark.slow
 @pytest.mark.asyncio
 async def test_client_completes_thousands_of_consecutive_writes_without_losing_its_connection(kv: Client) -> None:
-    for number in range(2500):  # etcd pings with each
+    # etcd sends an HTTP/2 ping for each request, and the client must not treat that as a flood.
+    for number in range(2500):
         await kv.put("counted", str(number))
     item = await kv.get("counted")
     assert item is not None

@@ -37,12 +37,14 @@ async def test_watch_has_no_gaps_or_duplicates_after_leader_loss(kv_cluster: Emb
             try:
                 result = await kv.put("n", str(number), lease=session, timeout=3)
             except OutcomeUnknownError:
-                unknown.add(number)  # the client does not know, and says so
+                # This write may or may not have been applied.
+                unknown.add(number)
                 continue
             written.append(number)
             item = await kv.get("n")
             assert item is not None
-            assert item.mod_revision >= result.revision  # never back in time, whoever answers
+            # A read never returns an older revision, whichever member serves it.
+            assert item.mod_revision >= result.revision
             assert int(item.text) == number
         assert str(kv.connected_to) != leader.endpoint
         session.check()
@@ -53,8 +55,10 @@ async def test_watch_has_no_gaps_or_duplicates_after_leader_loss(kv_cluster: Emb
             assert event.revision > revision
             revision = event.revision
             seen.append(int(event.text))
-        assert seen == sorted(set(seen))  # nothing twice
-        assert set(written) <= set(seen) <= set(written) | unknown  # nothing missed
+        # No event was delivered twice or out of order.
+        assert seen == sorted(set(seen))
+        # Every acknowledged write was delivered, and any other event is from a write with an unknown outcome.
+        assert set(written) <= set(seen) <= set(written) | unknown
 
 
 async def connected_to(cluster: EmbeddedCluster, member: ClusterMember) -> Client:

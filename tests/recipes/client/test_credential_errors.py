@@ -191,7 +191,8 @@ async def test_changed_password_is_not_blamed_on_a_missing_permission(
             async with new_service(server.endpoint, "old") as svc:
                 await eventually(svc.workers)
                 await root.auth.change_password("shop", "new")
-                svc.task(name="second")(lambda: None)  # The worker record has to be written again.
+                # Declaring another task makes the service write its worker record again.
+                svc.task(name="second")(lambda: None)
                 await eventually(lambda: "not listed as a worker" in caplog.text)
             (warning,) = (message for message in caplog.messages if "not listed as a worker" in message)
             assert "authentication failed" in warning

@@ -17,7 +17,8 @@ from recipes.client.transport import direct_connection
 from recipes.client.transport.direct_connection import _Address, _DirectConnection
 from tests.support.platforms import needs_fork
 
-pytestmark = [pytest.mark.asyncio, needs_fork]  # The systems without fork have no poll either.
+# Direct connections need poll(), which the platforms without fork() also lack.
+pytestmark = [pytest.mark.asyncio, needs_fork]
 
 GREETING = HEAD.pack(SETTINGS, 0, 0)
 PING_FRAME = HEAD.pack(8 * 256 + PING, 0, 0) + bytes(8)

@@ -76,7 +76,8 @@ async def test_client_from_env_connects_with_the_certificates_in_the_environment
             "ETCDCTL_CACERT": str(certificates.ca),
             "ETCDCTL_CERT": str(certificates.client_cert),
             "ETCDCTL_KEY": str(certificates.client_key),
-            "ETCDCTL_INSECURE_SKIP_TLS_VERIFY": "true",  # the server's certificate is for another name
+            # Verification is skipped because the server's certificate is for another host name.
+            "ETCDCTL_INSECURE_SKIP_TLS_VERIFY": "true",
         }
         await _roundtrip(Client.from_env(variables))
 
@@ -119,7 +120,7 @@ def test_client_from_env_names_an_invalid_variable_in_its_error(variables: dict[
 )
 def test_client_that_would_ignore_a_variable_is_created_but_refuses_to_connect(node, monkeypatch, variable, create):
     monkeypatch.setenv(variable, "staging/" if variable == "KVCTL_NAMESPACE" else node.endpoint)
-    # If the refusal broke, the call must still not reach a server on the default port.
+    # Redirect the client to the test's node. If the check were broken, it would otherwise connect to the default port.
     parse = ChannelConfig.parse
     monkeypatch.setattr(ChannelConfig, "parse", lambda _, **options: parse(node.endpoint, **options))
     with pytest.raises(ValueError, match=f"{variable} is"):

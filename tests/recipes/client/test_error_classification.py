@@ -75,7 +75,8 @@ async def test_client_fails_over_from_a_member_that_rejects_every_request(
         async with client() as one, Session(one, ttl=600) as session:
             await revoke_unannounced(kv, session)
             session.probe()
-            await session.lost.wait()  # only the answer to a renewal tells it so early
+            # With this long TTL, only the response to the renewal can end the session so soon.
+            await session.lost.wait()
     await revoke_unannounced(kv, lease)
 
 

@@ -28,8 +28,10 @@ async def proxied(endpoint: str, namespace: str) -> AsyncIterator[Client]:
 
 async def test_watches_through_grpc_proxy_each_get_their_own_events(proxied: Client, kv: Client) -> None:
     names = [f"k{number}" for number in range(12)]
-    watchers = {name: proxied.watch(name) for name in names}  # all asked for before the first answer
-    watchers["k0"].close()  # while it is being made
+    # All watches are requested before the first response arrives.
+    watchers = {name: proxied.watch(name) for name in names}
+    # This watch is closed while it is still being created.
+    watchers["k0"].close()
     for name in names[1:]:
         await watchers[name].started()
     for round_number in range(2):
@@ -67,7 +69,8 @@ async def test_watch_of_a_compacted_revision_raises_through_grpc_proxy(proxied: 
     first = await kv.put("k", "1")
     await kv.put("k", "2")
     await compact(kv)
-    for _ in range(3):  # the proxy joins later ones to the first, which has ended
+    # Repeat, because the proxy merges later watches into the first one, which has already ended.
+    for _ in range(3):
         with pytest.raises(CompactedError):
             await proxied.watch("k", start_revision=first.revision).next(SECONDS)
 

@@ -91,7 +91,8 @@ async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
 
 
 async def test_nothing_is_hedged_while_a_response_is_arriving(cluster: Cluster) -> None:
-    cluster.start_read()  # its response waits behind the other one
+    # The response to this second read is queued behind the response that is still arriving.
+    cluster.start_read()
     for _ in range(5):
         cluster.first.send(1000)
         assert await cluster.check() == 0
@@ -126,7 +127,8 @@ async def test_hedge_is_cancelled_when_the_first_response_begins_to_arrive(clust
 async def test_hedge_is_cancelled_when_the_read_ends(cluster: Cluster) -> None:
     assert await cluster.check(2) == 1
     cluster.read.cancel()
-    await asyncio.sleep(0)  # the read's callbacks
+    # Let the read's done callbacks run.
+    await asyncio.sleep(0)
     assert cluster.second.connection.stream_count == 0
 
 
@@ -172,7 +174,8 @@ async def test_server_is_tested_once_when_it_falls_silent_after_a_call(cluster: 
 async def test_time_to_answer_a_ping_begins_when_the_loop_has_written_it(cluster: Cluster, monkeypatch) -> None:
     cluster.read.request = None
     await cluster.check()
-    monkeypatch.setattr(health_check, "CHECK_SECONDS", 0)  # as if the program then blocked the loop for a whole check
+    # Simulate a program that blocks the event loop for a whole check interval.
+    monkeypatch.setattr(health_check, "CHECK_SECONDS", 0)
     cluster.health._check()
     assert cluster.health._pinged
     monkeypatch.setattr(health_check, "CHECK_SECONDS", 600)

@@ -203,7 +203,8 @@ async def test_kvctl_has_time_to_log_in_at_each_endpoint(monkeypatch: pytest.Mon
     with closing(client):
         client.authenticate()
     *_, timeout = call.call_args.args
-    assert timeout == 4  # A silent first endpoint uses up a whole dial timeout.
+    # The timeout must allow for a silent first endpoint, which uses up a whole dial timeout.
+    assert timeout == 4
 
 
 @faults

@@ -14,7 +14,8 @@ from recipes.client.transport.http_date import DateReading, NoDateError
 from recipes.client.transport.settings import ChannelConfig
 from tests.kvserver.wire.raw import frame, settings
 
-BLOCK = Encoder().encode({"date": "Thu, 01 Jan 1970 00:01:40 GMT"})  # alone, so that each of its bytes matters
+# The header block contains only the date, so that losing any of its bytes fails the test.
+BLOCK = Encoder().encode({"date": "Thu, 01 Jan 1970 00:01:40 GMT"})
 END = frames.END_HEADERS
 
 

@@ -38,7 +38,8 @@ async def test_lost_response_during_an_outage_raises_outcome_unknown_with_an_id(
             await writing
         copy = pickle.loads(pickle.dumps(caught.value))
         assert (copy.id, copy.code, copy.message) == ("7", caught.value.code, caught.value.message)
-        with pytest.raises(UnavailableError):  # nothing was sent, and that is said
+        # This request is never sent, so the error reports an outage instead of an unknown outcome.
+        with pytest.raises(UnavailableError):
             await commit_once(kv, "n", [Put("n", "")], timeout=0.2)
         proxy.restore()
         assert await commit_once(kv, "m", [Put("m", "")], timeout=SECONDS) == stored.revision
@@ -81,7 +82,8 @@ async def test_idempotent_txn_succeeds_if_it_committed_despite_a_no_space_error(
     monkeypatch.setattr(kv, "txn", Refusing(kv, (False, NO_SPACE)))
     with pytest.raises(ClientError, match="space exceeded") as caught:
         await commit_once(kv, "n", [Put("n", "")])
-    assert caught.value is NO_SPACE  # and nothing else: it surely did not happen
+    # The write was certainly not applied, so the server's error is raised unchanged.
+    assert caught.value is NO_SPACE
 
 
 @pytest.mark.parametrize("refusal", [LeaseNotFoundError(), NO_SPACE, UnavailableError("away")])

@@ -98,7 +98,8 @@ def check_snapshot(path: Path, size: int) -> None:
     assert hashlib.sha256(content[:-DIGEST_BYTES]).digest() == content[-DIGEST_BYTES:]
     assert WINDOWS or path.stat().st_mode & 0o077 == 0
     assert [found.name for found in path.parent.iterdir()] == [path.name]
-    if not WINDOWS:  # etcdutl 3.5.1 cannot map the file there
+    # etcdutl 3.5.1 cannot memory-map the file on Windows.
+    if not WINDOWS:
         subprocess.run([ETCDUTL, "snapshot", "status", str(path)], check=True, capture_output=True, timeout=60)
 
 

@@ -39,7 +39,8 @@ async def test_put_with_ttl_shares_leases_across_clients_and_similar_ttls(kv: Cl
     clients = [kv, await connect()]
     await asyncio.gather(*(clients[n % 2].put(f"k{n}", "v", ttl=HOUR + n % 40) for n in range(100)))
     leases = {item.lease_id for item in await kv.range("k", prefix=True)}
-    assert len(leases) <= 2  # a time slot may have ended
+    # Keys that expire in the same time slot share a lease, and the puts may span two slots.
+    assert len(leases) <= 2
     for lease in leases:
         assert HOUR < await kv.lease_ttl(lease) <= HOUR * 1.15
 
@@ -48,7 +49,8 @@ async def test_put_with_ttl_shares_leases_across_clients_and_similar_ttls(kv: Cl
 @pytest.mark.slow
 async def test_put_with_ttl_expires_the_key_but_never_early(kv: Client) -> None:
     async def lifetime(number: int) -> float:
-        await asyncio.sleep(number * 0.3)  # at different ages of the shared lease
+        # Stagger the puts, so that they use the shared lease at different points of its life.
+        await asyncio.sleep(number * 0.3)
         began = now()
         await kv.put(f"k{number}", "v", ttl=1.5, if_absent=number % 2 == 0)
 

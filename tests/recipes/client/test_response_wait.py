@@ -16,7 +16,8 @@ from recipes.client.transport.interrupted_write import RECEIVE_BYTES, ResponseWa
 from tests.support.clock import NEVER, Clock
 from tests.support.platforms import needs_fork
 
-pytestmark = [pytest.mark.asyncio, needs_fork]  # The systems without fork have no direct connections either.
+# Direct connections need poll(), which the platforms without fork() also lack.
+pytestmark = [pytest.mark.asyncio, needs_fork]
 
 STREAM = 7
 

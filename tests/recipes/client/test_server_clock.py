@@ -49,7 +49,8 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def error_of(kv: Client, ahead: float = 0.0) -> float:
     """Return by how many seconds the client misses the true time plus ``ahead``."""
-    await servers_now(kv)  # this call may ask, which takes a while
+    # The first call may have to query the server, and that delay must not count as an error.
+    await servers_now(kv)
     before, told, after = time.time(), await servers_now(kv) - ahead, time.time()
     return max(before - told, told - after, 0.0)
 
@@ -95,7 +96,8 @@ async def client_of(members: list[Member], *shifts: float) -> Client:
 
 async def test_server_time_overrides_a_skewed_local_clock(kv: Client, shift: Callable[[float], None]) -> None:
     for wrong in (HOUR, -HOUR, 365 * 24 * HOUR):
-        shift(wrong)  # while the client lives: it notices
+        # The local clock jumps while the client is open, and the client must notice that.
+        shift(wrong)
         assert await error_of(kv) < 0.3
 
 
@@ -114,10 +116,12 @@ async def test_server_clock_is_read_over_tls_with_the_clients_certificates(
     with SecureEtcd(certificates) as server:
         shift(HOUR)
         async with Client(server.client_url, tls=tls, timeout=30) as kv:
-            assert await error_of(kv) < 0.3  # HTTP/1.1: nothing was agreed on
+            # No protocol is negotiated with ALPN yet, so the time is read over HTTP/1.1.
+            assert await error_of(kv) < 0.3
             await kv.put("k", "v")
         async with Client(server.client_url, tls=tls, timeout=30) as kv:
-            await kv.put("k", "v")  # from here on the context offers HTTP/2 alone
+            # After the first gRPC call, the TLS context offers only HTTP/2.
+            await kv.put("k", "v")
             assert await error_of(kv) < 0.3
 
 

@@ -91,7 +91,8 @@ async def test_renewal_keeps_the_session_alive_past_its_ttl(kv: Client, connect:
 async def test_blocked_event_loop_expires_only_a_session_that_renews_its_lease_on_that_loop(kv: Client) -> None:
     async with Session(kv, ttl=2) as session, Session(kv, ttl=2, tied_to_loop=True) as tied:
         time.sleep(2.2)  # noqa: ASYNC251 - the application's loop hangs; that is what is tested
-        assert tied.lost.is_set()  # on the first step, before any message
+        # The loss is visible as soon as the loop runs again, before any response from the server.
+        assert tied.lost.is_set()
         assert tied.state is SessionState.LOST
         assert session.state is SessionState.CONNECTED
         assert await kv.lease_ttl(session) > 0
@@ -118,7 +119,8 @@ async def test_session_is_suspended_by_a_short_outage_then_reconnects(endpoint: 
         proxy.freeze()
         await listener.wait_for(SessionState.SUSPENDED)
         assert session.state is SessionState.SUSPENDED
-        session.check()  # it still has it
+        # A suspended session still has its lease, so this does not raise.
+        session.check()
         proxy.drop()
         proxy.restore()
         await listener.wait_for(SessionState.CONNECTED)
@@ -143,7 +145,8 @@ async def test_session_is_lost_no_later_than_the_server_expires_it(endpoint: str
             deleted = await events.next(SECONDS)
             loser = session if deleted.key == "cut off" else paused
             assert loser.state is SessionState.LOST
-        assert paused_listener.states == []  # nobody could tell it
+        # A paused session does not notify its listeners.
+        assert paused_listener.states == []
         resume_session(paused)
         for each, states in ((listener, [SessionState.SUSPENDED, SessionState.LOST]), (paused_listener, [])):
             await each.wait_for(SessionState.LOST)
@@ -262,7 +265,7 @@ async def test_check_of_a_lease_that_coincides_with_the_close_spares_a_key_in_us
     async with Session(kv, ttl=600) as session:
         await kv.put("held", "", lease=session.lease_id)
         keep_key(session, holder.key_in_use())
-        # The hub's thread is held up, so that it checks the lease after the close has begun.
+        # Block the keep-alive thread, so that it checks the lease only after the close has begun.
         hub, may_continue = session._hub(), threading.Event()
         hub.loop.call_soon_threadsafe(may_continue.wait, SECONDS)
         hub.poke(session._keeper)

@@ -106,7 +106,8 @@ async def try_lock_and_unlock(client: Client) -> None:
 async def test_lease_and_lock_requests_are_resent_at_failover(
     members: Members, monkeypatch, fault, request_: Callable[[Client], Awaitable[None]]
 ) -> None:
-    await request_(members.client)  # a lock keeps its lease, so the next one begins with its txn
+    # A lock keeps its lease for reuse, so after this first request the next one starts with a txn, not a grant.
+    await request_(members.client)
     silence(members, monkeypatch, fault)
     async with asyncio.timeout(SECONDS):
         await request_(members.client)
@@ -139,7 +140,8 @@ async def test_lock_waiter_leaves_a_silent_member_without_a_periodic_ping(
         waiting = asyncio.ensure_future(lock_and_unlock(members.client))
         await eventually(lambda: sum(each.created for each in members.client._core.watches._subscriptions) == 2)
         silence(members, monkeypatch, FaultProxy.freeze)
-        calls._health_check._bytes_received = 0  # as if the responses had arrived since the last check
+        # Make the health check believe that the earlier responses have arrived since its last run.
+        calls._health_check._bytes_received = 0
     async with asyncio.timeout(SECONDS):
         await waiting
 
@@ -191,7 +193,8 @@ async def test_view_of_a_silent_server_is_stale_since_its_last_response_and_then
         await eventually(lambda: flags._mirror._subscription.created)
         proxy.freeze()
         await eventually(lambda: flags.stale_seconds)
-        assert flags.stale_seconds >= 0.3  # the ping's interval and most of its timeout
+        # The staleness includes the ping interval and most of the ping timeout.
+        assert flags.stale_seconds >= 0.3
         await eventually(lambda: problems() == ["view_stale"])
         proxy.restore()
         await eventually(lambda: not flags.stale_seconds)

@@ -79,7 +79,8 @@ async def test_closing_a_watcher_ends_the_iteration_of_a_waiting_reader(kv: Clie
 
 
 async def events_started(kv: Client) -> None:
-    await kv.get("anything")  # a round trip
+    # A round trip gives the watch time to start.
+    await kv.get("anything")
 
 
 async def test_unreferenced_watcher_cancels_its_watch(kv: Client) -> None:
@@ -91,7 +92,8 @@ async def test_unreferenced_watcher_cancels_its_watch(kv: Client) -> None:
 
 
 async def test_watcher_that_is_cancelled_while_it_is_entered_cancels_its_watch(kv: Client) -> None:
-    events = kv.watch("k")  # still referenced afterwards, as it would be by the traceback
+    # The variable keeps the watcher alive after the cancellation, as a traceback would.
+    events = kv.watch("k")
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0), events:
             pytest.fail("the watch cannot start without a round trip")
@@ -173,7 +175,7 @@ async def test_watch_raises_compacted_error_after_compaction_while_disconnected(
         proxy.restore()
         with pytest.raises(CompactedError) as caught:
             await events.next(SECONDS)
-        # The proxy may join a watch to one that has ended, and then does not say why it gets nothing.
+        # etcd's gRPC proxy may merge a watch into one that has ended, and then does not report the compaction revision.
         assert caught.value.compact_revision == revision or (THROUGH_PROXY and caught.value.compact_revision == 0)
 
 
@@ -230,7 +232,8 @@ async def test_slow_watch_reader_buffers_a_bounded_number_of_events_and_misses_n
     await other.started()
     for number in range(100):
         await kv.put("k", str(number))
-        assert (await other.next(SECONDS)).text == str(number)  # nobody else is slowed down
+        # The watcher that is not being read does not slow down the other one.
+        assert (await other.next(SECONDS)).text == str(number)
         assert len(events._queue.events) <= 17
     assert [event.text for event in await take(events, 100)] == [str(number) for number in range(100)]
     events.close()
@@ -244,7 +247,7 @@ async def test_slow_watch_readers_share_one_memory_limit(kv: Client, monkeypatch
         await reader.started()
     for number in range(30):
         await kv.put("k", str(number))
-        # what is under way when the bound is reached still comes, a revision to each
+        # Events that are in flight when the limit of 20 is reached still arrive, which adds one for each reader.
         assert sum(len(reader._queue.events) for reader in readers) <= 30
     for reader in readers:
         assert [event.text for event in await take(reader, 30)] == [str(number) for number in range(30)]

@@ -21,7 +21,8 @@ Handler = Callable[..., Awaitable[None]]
 
 
 async def partitioner(kv: Client, handle: Handler) -> None:
-    await recipes.Lock(kv, f"{partitioner_base('users')}{PARTITION_CLAIMS}0", ttl=60).acquire()  # a slow handover
+    # Hold the claim of partition 0, as a previous owner that is slow to hand it over would.
+    await recipes.Lock(kv, f"{partitioner_base('users')}{PARTITION_CLAIMS}0", ttl=60).acquire()
     member = await recipes.Partitioner(kv, "users", 2, ttl=60, settle=0).open()
     await handle(await member.next())
 

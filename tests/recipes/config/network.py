@@ -62,9 +62,9 @@ class Network:
 
         monkeypatch.setattr(Channel, "unary", intercepted)
         monkeypatch.setattr(Mirror, "start", tracked)
-        # On a slow machine, this would add a read of its own.
+        # On a slow machine, the delayed read that identifies the store would add to the reads that the tests count.
         monkeypatch.setattr("recipes.client.transport.watch.LEARN_SECONDS", 3600)
-        # On a slow machine, these would make a start give up on a healthy server.
+        # On a slow machine, these timeouts would make a start fall back to its cache although the server is healthy.
         monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", SECONDS_MAX)
         monkeypatch.setattr("recipes.config.reading.watched_key.CACHED_START_SECONDS", SECONDS_MAX)
 

@@ -237,7 +237,8 @@ async def test_callback_that_closes_runs_to_its_end_and_leaves_nothing_behind(cl
     with no_task_left():
         callbacks.start()
         await tell(callbacks, 1, 2)
-        gc.collect()  # the loop holds only weak references to its tasks
+        # The event loop holds only weak references to its tasks, so this would destroy an unreferenced one.
+        gc.collect()
         futures[0]().set_result(None)
         await run_ready_tasks()
     assert (later.calls, problems_of(client)) == ([], [])
@@ -416,7 +417,8 @@ async def test_forked_child_gets_the_queued_changes_but_not_the_hung_call_of_its
     await callbacks.close()
     assert calls == ([2, 3] if resumes else [2])
     gc.collect()
-    # Cancelling or finalizing the parent's task would touch the parent's loop.
+    # The parent's task must still be pending: a forked child that cancelled or finalized it would touch the parent's
+    # event loop.
     assert parents[0]().cancel()
     await run_ready_tasks()
 

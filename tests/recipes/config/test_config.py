@@ -65,7 +65,8 @@ async def test_invalid_update_is_rejected_and_the_last_valid_config_stays(
             assert error.mod_revision == put.revision
         assert errors[0].reason == "pool_size: Input should be greater than or equal to 1"
         assert "(pool_size: Input should be greater" in caplog.text
-        assert "many" not in caplog.text  # values may be secrets
+        # Rejected values are not logged, because they may be secrets.
+        assert "many" not in caplog.text
         await kv.put("config/app", '{"pool_size": 3}')
         await config.wait_for(lambda settings: settings.pool_size == 3, timeout=SECONDS)
         assert config.last_error is None
@@ -100,7 +101,8 @@ async def test_config_validator_exception_rejects_only_that_update(kv: Client) -
     async with HotConfig(kv, "c", model=Fragile) as config, kv.watch("other") as events:
         await kv.put("c", '{"size": -1}')
         assert "KeyError" in (await config.wait_refused(timeout=SECONDS)).reason
-        await kv.put("c", '{"size": 1}')  # back to what is in force
+        # Restore the document that is still active, which must clear the error.
+        await kv.put("c", '{"size": 1}')
         await kv.put("other", "x")
         assert (await events.next(SECONDS)).text == "x"
         await eventually(lambda: config.last_error is None)
@@ -174,7 +176,7 @@ async def test_hot_config_reads_a_tree_of_keys_at_one_revision(kv: Client) -> No
         for number in range(20):
             await kv.txn(then=[Put("c/db/host", f"h{number}"), Put("c/db/pool_size", str(number))])
         await asyncio.wait_for(done.wait(), SECONDS)
-        # Changes that come fast may be taken over together, but never half of one, and never an older one later.
+        # Rapid changes may be applied together, but never partially or out of order.
         numbers = [number for _, number in seen]
         assert seen == [(f"h{number}", number) for number in numbers]
         assert numbers == sorted(set(numbers))
@@ -270,7 +272,8 @@ async def test_hot_config_resync_finds_a_change_that_the_watch_missed(kv: Client
     async with HotConfig(kv, "c", model=Settings, resync=0.05) as config:
         subscription = config._mirror._subscription
         assert subscription is not None
-        subscription.close()  # the watch is silently dead
+        # Simulate a watch that has died without an error.
+        subscription.close()
         await kv.put("c", '{"pool_size": 2}')
         await config.wait_for(lambda settings: settings.pool_size == 2, timeout=SECONDS)
 

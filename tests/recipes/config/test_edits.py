@@ -67,7 +67,8 @@ class Shop:
 
     def deploy(self, release: Release) -> None:
         self.stop()
-        self._kv.delete(f"{self.key}@schema")  # so that it is clear when the new one is stored
+        # Delete the old schema, so that the wait below ends only when the new one is stored.
+        self._kv.delete(f"{self.key}@schema")
         self.default = release.default()
         self.config = sync.HotConfig(self._kv, self.key, model=type(self.default), default=self.default).open()
         until(self.store.schema)
@@ -146,7 +147,8 @@ DOCUMENTS = st.sampled_from(["pool: 8", "pool: 200", "pool: 200\nprice: 12\nextr
 def test_edit_changes_only_what_it_names_and_what_its_preview_says(new_shop: Any, steps: list[Any]) -> None:
     shop = new_shop()
     shop.deploy(Release())
-    shop.publish("{}")  # A stricter release starts only if some stored version suits it.
+    # Publish a document that every release accepts, because a stricter release needs one valid version to start.
+    shop.publish("{}")
     try:
         for document, release, edit in steps:
             if document is not None:

@@ -53,7 +53,8 @@ async def test_newest_fallback_wins_whichever_source_has_it(
         )
         if source == "cache":
             await starts_with(network, cache=tmp_path / "cache")
-        await kv.delete("c")  # this hides the version from the history and from the search of earlier revisions
+        # Deleting the key hides this version from the history and from the search of earlier revisions.
+        await kv.delete("c")
     await put_last_good(kv, order.index("copy") + 1, versions["copy"])
     await kv.put("c", "{")
     assert await starts_with(network, cache=tmp_path / "cache") == (3, versions[order[-1]])
@@ -77,9 +78,11 @@ async def test_unreadable_source_does_not_hide_the_others(
     good = await store.publish({"size": 1})
     await kv.put("c", {"size": 0})
     if failed == "c":
-        network.hold_read("c").set()  # the first read is that of the active version
+        # Let the first read of the key succeed, because it fetches the active version.
+        network.hold_read("c").set()
     if failed == LAST_GOOD:
-        network.hold_read(LAST_GOOD).set()  # every start reads it once, before the search
+        # Let the first read of this key succeed, because every start makes it before it looks for a fallback.
+        network.hold_read(LAST_GOOD).set()
     network.fail_read(failed)
     assert await starts_with(network) == (1, good)
 
@@ -102,7 +105,7 @@ async def test_search_validates_each_version_once_and_stops_at_the_newest_valid_
     good = await store.publish({"size": 2})
     await store.publish({"size": 0})
     assert await starts_with(network, key, model=Recording, default=None) == (2, good)
-    # YAML is checked once more for ambiguous numbers.
+    # A YAML document is validated a second time, to check for ambiguous numbers.
     assert validated == ([0, 2] if key == "c" else [0, 0, 2])
     assert network.reads.count(key) == 2
 
@@ -197,7 +200,8 @@ async def test_deleted_document_is_kept_from_one_search_at_the_start(kv: Client,
     head = "c/" if tree else "c"
     await kv.delete(head, prefix=tree)
     async with pool_config(network, tree=tree, on_deleted="keep") as config:
-        await store.stage({"size": 2}, labels=OTHERS)  # this causes another reload
+        # Staging a version causes another reload.
+        await store.stage({"size": 2}, labels=OTHERS)
         await network.settle()
         assert (in_use(config), config.refused, network.problems) == ((1, good), 1, [REJECTED])
     assert sorted(network.reads) == sorted([head, "c@staged", HISTORY, LAST_GOOD, LAST_GOOD])
@@ -239,7 +243,7 @@ async def test_cached_version_that_a_new_model_rejects_is_no_fallback(
             await starts_with(network, **options)
     else:
         assert await starts_with(network, **options) == (5, good)
-    # In an outage, each source would delay the start by the client's timeout.
+    # During an outage the history is not read, because each fallback source would delay the start by a timeout.
     assert (HISTORY in network.reads) is not is_cut
 
 
@@ -268,7 +272,8 @@ async def test_store_wins_over_a_cached_version_with_the_same_number(
     cache = tmp_path / "cache"
     await starts_with(network, cache=cache)
     record = json.loads(cache.read_text())
-    record["keys"][0][1] = '{"size": 2}'  # as if the file came from a store that was replaced
+    # Alter the cached document, as if the file came from a store that has since been replaced.
+    record["keys"][0][1] = '{"size": 2}'
     cache.write_text(json.dumps(record))
     await store.publish({"size": 0})
     assert await starts_with(network, cache=cache) == (1, good)
@@ -367,7 +372,8 @@ async def test_cache_keeps_the_layers_that_still_apply_after_the_bases_have_chan
 ) -> None:
     write_cache(tmp_path / "cache", kv, {"a": {"size": 1}, "b": {"size": 2}, "c": {"enabled": False}})
     network.is_cut = True
-    for _ in range(2):  # the first start rewrites the file
+    # Start twice, because the first start rewrites the cache file.
+    for _ in range(2):
         async with pool_config(network, key, base=base, cache=tmp_path / "cache", wait=False) as config:
             assert config.current == expected
 

@@ -71,7 +71,7 @@ def test_reader_gets_the_change_and_keeps_its_other_values(seed: int, monkeypatc
         current, editor = start("writer", stored)
         changed = with_new_port(current, steps)
         documents = {"update by name": editor.edit(stored, {".".join(map(str, steps)): NEW_PORT}, None)}
-        # The manual states this limit: an object cannot be matched with input that a validator has renamed.
+        # Writing an object is not supported if a validator renames the stored fields (old_*), as the manual states.
         if "old_" not in json.dumps(stored[steps[0]]):
             documents["update with an object"] = editor.edit(stored, {steps[0]: getattr(changed, steps[0])}, None)
             documents["publish"] = json.loads(editor.write(changed, stored))

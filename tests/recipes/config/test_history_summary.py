@@ -45,7 +45,8 @@ async def is_redacted(kv: Client) -> bool:
 async def test_set_and_publish_make_at_most_8_requests_with_a_full_history(
     kv: Client, config: Kvctl, requests: list[object], monkeypatch: pytest.MonkeyPatch, key: str, base: list[str] | None
 ) -> None:
-    monkeypatch.setattr("recipes.config.store.SILENT_READER_SECONDS", -1)  # as if the last change were long ago
+    # Make the last change look so old that the writes also clean up the records of dead readers.
+    monkeypatch.setattr("recipes.config.store.SILENT_READER_SECONDS", -1)
     for dependent in ("c", "d", "e"):
         await store_schemas(kv, dependent, Settings(), base)
     for number in range(100):
@@ -85,7 +86,8 @@ async def test_summary_that_missed_a_concurrent_entry_is_not_trusted(
 
     async def overtaken(*arguments: Any) -> int | None:
         await ConfigStore(kv, "c", secrets=[("token",)]).stage("{}", percent=5)
-        await kv.delete(first.key)  # The number of entries is then as expected.
+        # Delete an old entry, so that the number of entries does not reveal the new one.
+        await kv.delete(first.key)
         return await commit(*arguments)
 
     monkeypatch.setattr(store, "_commit", overtaken)

@@ -131,7 +131,7 @@ class Ranking(BaseModel):
 @pytest.mark.parametrize("count", [12, 60])
 def test_undeclared_field_that_decides_an_items_position_is_not_reported_as_unknown(count: int) -> None:
     stored = [{"rate": 100 + number, "order": number} for number in range(count)]
-    # Only the first two items would stay in place without their field.
+    # Removing `order` would move every item except the first two, so only those two may be reported.
     assert set(load({"tenants": stored}, Ranking).unknown_fields) <= {"tenants.0.order", "tenants.1.order"}
 
 
@@ -158,7 +158,7 @@ def test_changing_parsed_yaml_does_not_affect_a_later_parse() -> None:
     document = {"legacy": [{"region": "eu"}]}
     parsed: Any = read_document(json.dumps(document), "yaml")
     parsed["legacy"][0].clear()
-    # The model's validator changes its input too.
+    # Load twice, because the model's validator also mutates the parsed document.
     for _ in range(2):
         assert load(document, format="yaml").model.legacy[0].zone == "eu"
 

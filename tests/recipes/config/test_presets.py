@@ -250,6 +250,7 @@ def test_generated_values_follow_their_list_items() -> None:
     c, *others = keys("cab")
     assert others == [a, b]
     assert c not in others
-    assert keys("cAb") == [c, a, b]  # an edit in place
+    # Renaming an item in place ("a" to "A") keeps its generated key.
+    assert keys("cAb") == [c, a, b]
     assert len(set(keys("aAbb"))) == 4
     assert keys("aAbb") == keys("aAxb")

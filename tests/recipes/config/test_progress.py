@@ -61,7 +61,8 @@ async def test_change_of_one_layer_writes_no_record_for_the_other(kv: Client, ne
 
 @pytest.mark.usefixtures("config")
 async def test_record_is_written_again_after_a_change_that_was_undone(kv: Client, network: Network) -> None:
-    # While the process catches up with the end of a rollout of its base, it does not reload.
+    # The process does not reload while it catches up with an aborted rollout of its base. Holding back its read keeps
+    # it in that state while a rollout of "c" starts and ends.
     await ConfigStore(kv, "common").stage({}, labels=OTHERS)
     await network.settle()
     read = network.hold_read("common")
@@ -82,7 +83,8 @@ async def test_record_and_schema_are_written_again_after_the_store_is_replaced(
 ) -> None:
     await kv.delete("c@", prefix=True)
     mirror = network.mirror("c")
-    mirror.revision += 1000  # the earlier store was further along
+    # Simulate a replaced store, whose revision is lower than the one that the mirror has seen.
+    mirror.revision += 1000
     await mirror.resync()
     await network.settle()
     assert await writes(kv, "c") == 1

@@ -150,7 +150,7 @@ async def test_resync_repeats_with_jitter_and_survives_a_failed_read(
     assert intervals == [750] * 3
 
 
-# starting
+# Tests of starting a configuration.
 
 
 async def test_unopened_configuration_has_no_version_and_no_rejection(network: Network) -> None:
@@ -255,7 +255,7 @@ async def test_start_that_is_cancelled_in_an_initial_callback_ends_its_reload(
             await opening
 
 
-# closing and reopening
+# Tests of closing and reopening a configuration.
 
 
 async def test_close_ends_every_task_watch_and_problem(kv: Client, network: Network) -> None:
@@ -321,7 +321,7 @@ async def test_initial_callbacks_are_held_back_for_one_start_only(network: Netwo
         assert calls == [DEFAULT_SIZE] * 2
 
 
-# forking
+# Tests of configurations in a forked child.
 
 
 @pytest.mark.parametrize("unfinished", ["reload", "read"])

@@ -34,13 +34,15 @@ async def test_commands_warn_if_the_readers_use_the_other_layout(kv: Client, con
     version = await ConfigStore(kv, "c", tree=is_tree).publish({"price": 12})
     right, wrong = (["--tree"], []) if is_tree else ([], ["--tree"])
     advice = "pass --tree" if is_tree else "omit --tree"
-    assert advice in await config("set", "c", "price=15", "--dry-run", *wrong)  # The history shows the layout.
+    # No reader has stored a schema yet, so kvctl learns the layout from the history.
+    assert advice in await config("set", "c", "price=15", "--dry-run", *wrong)
     async with HotConfig(kv, "c", model=Settings, tree=is_tree):
         await schema_of(kv, "c")
     for command in ("set c price=15 --wait=0", "publish c --wait=0", f"rollback c {version} --wait=0", "get c"):
         assert advice in await config(*command.split(), *wrong, stdin='{"price": 16}')
         assert "warning" not in await config(*command.split(), *right, stdin='{"price": 16}')
-    assert await locate(kv, ["c"]) == [Configuration("c", is_tree)]  # The console's link, although both layouts exist.
+    # The console links to the layout that the readers use, although keys of both layouts now exist.
+    assert await locate(kv, ["c"]) == [Configuration("c", is_tree)]
 
 
 @pytest.mark.parametrize("repair", ["rollback", "publish"])

@@ -68,7 +68,8 @@ async def test_start_does_not_miss_a_promotion_between_its_reordered_reads(
         return listing
 
     monkeypatch.setattr(prefix_mirror, "list_range", reordered)
-    monkeypatch.setattr(prefix_mirror.Mirror, "on_events", lambda mirror, events: None)  # the watch is slow
+    # Drop all events, to simulate a slow watch.
+    monkeypatch.setattr(prefix_mirror.Mirror, "on_events", lambda mirror, events: None)
     monkeypatch.setattr("recipes.config.reading.watched_key.CACHED_START_SECONDS", 60)
     async with HotConfig(kv, "c", model=Settings, labels={"zone": "a"}) as config:
         assert config.current.pool_size == 2

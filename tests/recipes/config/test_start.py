@@ -31,9 +31,11 @@ async def test_hot_config_starts_with_the_newest_valid_version_in_the_history(kv
     store = ConfigStore(kv, "c")
     await store.publish('{"pool_size": 1}')
     good = await store.publish('{"pool_size": 2}')
-    await store.stage('{"pool_size": 3}', percent=50)  # was never for all
+    # This canary is never promoted, so it must not be used as a fallback.
+    await store.stage('{"pool_size": 3}', percent=50)
     await store.abort()
-    for _ in range(12):  # more than a page of the history
+    # Publish more invalid versions than fit into one page of the history.
+    for _ in range(12):
         bad = await store.publish('{"pool_size": 0}')
     async with HotConfig(kv, "c", model=Settings, default=Settings()) as config:
         assert (config.current.pool_size, config.version) == (2, good)
@@ -57,7 +59,8 @@ async def test_hot_config_started_after_invalid_writes_loads_the_same_version_as
     good = await put(2)
     async with HotConfig(kv, "c", model=Settings, tree=tree) as running:
         if not compacted:
-            await running.close()  # as one that may only read, it leaves no copy
+            # Once closed, it stores no copy of the last good version, just like a process with read-only access.
+            await running.close()
         await put(0)
         bad = await put(-1)
         if compacted:
@@ -70,14 +73,16 @@ async def test_hot_config_started_after_invalid_writes_loads_the_same_version_as
 async def test_hot_config_start_prefers_a_cache_that_is_newer_than_the_history(kv: Client, tmp_path: Path) -> None:
     store = ConfigStore(kv, "c")
     await store.publish('{"pool_size": 1}')
-    await kv.put("c", '{"pool_size": 2}')  # without an entry
+    # A plain put creates no history entry.
+    await kv.put("c", '{"pool_size": 2}')
     cache = tmp_path / "c.json"
     async with HotConfig(kv, "c", model=Settings, cache=cache) as config:
         assert config.current.pool_size == 2
     await kv.compact((await kv.put("c", "{")).revision)
     async with HotConfig(kv, "c", model=Settings) as config:
         assert config.current.pool_size == 1
-    for _ in range(2):  # what it fell back to is kept for the next start
+    # Start twice, to check that the cache still holds the fallback version after the first start.
+    for _ in range(2):
         async with HotConfig(kv, "c", model=Settings, cache=cache) as config:
             assert config.current.pool_size == 2
 
@@ -108,7 +113,7 @@ async def test_hot_config_without_wait_starts_with_its_default_while_the_cluster
             assert (config.current, config.version) == (Settings(), 0)
             assert config.stale_seconds > 0
             proxy.restore()
-            # Also when what is in force is invalid: then the newest valid one takes the default's place.
+            # If the active version is invalid, the newest valid version replaces the default.
             await config.wait_for(lambda settings: settings.pool_size == 7, timeout=SECONDS)
             assert (config.last_error is None) is (stored != "{")
 

@@ -158,7 +158,8 @@ async def test_cache_file_remembers_a_rejection_that_the_store_does_not(kv: Clie
     async with settings:
         await kv.put("c", {"size": ACTIVE})
         await settings.wait_refused(timeout=SECONDS_MAX)
-    await kv.delete("c@refused/", prefix=True)  # as if the role could not write there
+    # Delete the rejection reports, as if the process's role had not been allowed to write them.
+    await kv.delete("c@refused/", prefix=True)
     async with settings:
         assert (settings.current.size, settings.refused) == (DEFAULT, 1)
 

@@ -127,7 +127,8 @@ async def test_change_costs_one_write_after_the_callbacks_and_no_lease(kv: Clien
 
     @settings.on_change
     async def slow(old: Settings, new: Settings) -> None:
-        await asyncio.sleep(0.2)  # longer than the record's delay
+        # The callback takes longer than the delay before the status record is written.
+        await asyncio.sleep(0.2)
         in_callback.extend(one.state for one in await readers_of(settings.store))
 
     async with svc:
@@ -187,7 +188,8 @@ async def test_schema_follows_the_release_that_remains(kv: Client, declare: Decl
 
     async with declare("shop", Settings(debug=True))[0]:
         await shows(kv, ("shop", 0, "current"))
-        async with declare("shop", Strict())[0]:  # a process of the old release restarts during the deploy
+        # A process of the old release restarts during the deploy.
+        async with declare("shop", Strict())[0]:
             await eventually(lambda: has((1, 0)))
             await eventually(guards_the_preset)
             with pytest.raises(ConfigInvalidError, match="debug would be lost"):
@@ -212,7 +214,7 @@ async def test_start_on_the_default_is_a_problem_until_the_cluster_responds(monk
 async def test_views_resume_when_the_permission_returns(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # As granted by 0.6.0, without the prefix of the reader records.
+    # Simulate an older role, which has no permission for the readers' status records.
     granted = [one for one in permissions("config", "c") if b"@readers" not in one.key]
     granted += [*permissions("discovery", "pay"), *permissions("cache", "app")]
     with NodeProcess(args=["--bcrypt-cost=4"]) as node:
@@ -233,7 +235,8 @@ async def test_views_resume_when_the_permission_returns(
             await eventually(lambda: "cannot list this process" in caplog.text)
             assert [one.message for one in caplog.records if one.levelno > logging.INFO] == []
             await root.auth.revoke_role("app", "app")
-            await asyncio.to_thread(node.stop)  # servers check the permission when a watch is created
+            # Restart the server, because permissions are checked only when a watch is created.
+            await asyncio.to_thread(node.stop)
             await asyncio.to_thread(node.start)
             await eventually(lambda: kinds(svc).count("watch_denied") == 4)
             await root.put("c", '{"size": 9}')
@@ -264,7 +267,8 @@ async def test_schemas_and_records_are_stored_again_after_the_store_is_wiped() -
         svc = Service("shop", endpoints=node.endpoint)
         svc.config("c", Settings, default=Settings(), base="common")
         async with Client(node.endpoint, timeout=SECONDS) as kv:
-            await kv.put("older", "1")  # clients recognize a store by its revision
+            # Raise the revision, so that the client can recognize the wiped store by its lower one.
+            await kv.put("older", "1")
             async with svc:
                 await shows(kv, ("shop", 0, "current"))
                 await asyncio.to_thread(node.stop)

@@ -90,7 +90,8 @@ async def test_config_values_keep_their_types_whether_set_by_cli_document_or_api
         pairs = [f"{name}={as_typed(value)}" for name, value in values.items()]
         await kvctl("config", "set", key, *pairs, "--wait=0", *["--tree"] * is_tree)
 
-    async def as_document(values: dict[str, object]) -> None:  # what the console's editor submits
+    async def as_document(values: dict[str, object]) -> None:
+        # The console's editor submits the whole document in this way.
         await store.publish(write_document(to_plain(values), format_of(key)))
 
     async with HotConfig(kv, key, model=Settings, default=Settings(), tree=is_tree) as config:

@@ -47,7 +47,8 @@ class Generated(BaseModel):
     token: str = Field(default_factory=lambda: "token")
 
 
-class Level(Enum):  # An enum may define _missing_.
+# An enum can run user code during validation, through its _missing_ method.
+class Level(Enum):
     LOW = 1
 
 

@@ -147,7 +147,7 @@ async def test_stored_config_schema_stops_requiring_a_field_that_the_current_mod
         await eventually(is_accepted)
 
 
-# the environment
+# Tests of settings that also read environment variables.
 
 
 class Database(BaseModel):
@@ -212,7 +212,8 @@ def test_config_serialization_stores_a_default_only_if_it_was_set() -> None:
 async def test_config_store_keeps_only_the_newest_rejection_reports(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reports, "REFUSALS_MAX", 4)  # one of them is the last good version
+    # The copy of the last good version counts towards this limit, which leaves room for three reports.
+    monkeypatch.setattr(reports, "REFUSALS_MAX", 4)
     await kv.put("app", "{}")
     await kv.put("app", "{")
     for number in range(5):
@@ -223,7 +224,8 @@ async def test_config_store_keeps_only_the_newest_rejection_reports(
 
 @pytest.mark.usefixtures("_environment")
 def test_settings_are_not_written_if_validation_ignores_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(BaseSettings.__init__, "__pydantic_base_init__", True, raising=False)  # as in 2.6.0
+    # Simulate pydantic-settings 2.6.0, which sets this flag.
+    monkeypatch.setattr(BaseSettings.__init__, "__pydantic_base_init__", True, raising=False)
 
     class Affected(FromEnvironment): ...
 

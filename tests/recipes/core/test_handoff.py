@@ -38,7 +38,8 @@ async def test_enqueue_and_publish_inside_a_txn_apply_exactly_once_or_not_at_all
         (text, done.revision, "7", {"a": "b"}) for text in ("paid", "booked")
     ]
 
-    await topic.trim(keep=0)  # neither the item nor the messages prove the txn now
+    # With the item popped and the messages trimmed, only the receipts still show that the txn was applied.
+    await topic.trim(keep=0)
     assert not await kv.txn(when=[ship.guard()], then=then)
     assert not await kv.txn(when=[event.guard()], then=then)
     assert await kv.txn(then=[ship, event])
@@ -60,7 +61,8 @@ async def test_transactional_enqueue_or_publish_is_rejected_after_its_deduplicat
         with pytest.raises(LeaseNotFoundError):
             await kv.txn(then=[Put("order", "paid"), operation])
     assert [item.key for item in await kv.range("", prefix=True) if "topics.buckets" not in item.key] == []
-    await kv.txn(then=[await queue.prepare_put("b"), await topic.prepare_publish("b")])  # with new leases
+    # Operations that are prepared again get new leases, and succeed.
+    await kv.txn(then=[await queue.prepare_put("b"), await topic.prepare_publish("b")])
     assert ((await queue.stats()).ready, len(await topic.messages())) == (1, 1)
 
 

@@ -167,7 +167,8 @@ async def test_every_job_or_message_handler_attempt_continues_the_producers_trac
     finally:
         caplog.handler.filters.clear()
     check_retried_trace(spans, seen, kind)
-    assert len(spans.get_finished_spans()) == 5  # none for keep-alives, claims or partitions
+    # Keep-alives, claims and partitions create no spans.
+    assert len(spans.get_finished_spans()) == 5
     (record,) = [record for record in caplog.records if record.exc_info]
     item_id = spans.one("send orders").attributes["messaging.message.id"]
     fields = {"topic": "orders", "group": "billing", "message_id": item_id}
@@ -268,7 +269,8 @@ async def test_non_async_task_and_subscriber_handlers_continue_the_callers_trace
 async def test_trace_continues_from_a_transactional_enqueue_to_its_handler_and_dead_letter_hook(
     connect: Connect, spans: Spans, kind: str
 ) -> None:
-    kv = await connect()  # the lease of the receipt outlives the test
+    # Use a separate client, because the receipt's lease outlives the test and would fail the leak check of `kv`.
+    kv = await connect()
     queue, topic = Queue(kv, "orders", max_tries=1), Topic(kv, "orders")
     with span("request"):
         await kv.txn(then=[await (queue.prepare_put if kind == "queue" else topic.prepare_publish)("order")])
@@ -292,7 +294,8 @@ class UnprintableError(Exception):
 async def test_every_kind_of_job_failure_sets_the_span_status_to_error(kv: Client, spans: Spans) -> None:
     async def handler(job: Job) -> None:
         if job.text == "reject":
-            async with job:  # entered a second time
+            # The worker has already entered the job, so this is a nested block.
+            async with job:
                 await job.reject("invalid")
         elif job.text == "nack":
             await job.nack("later")
@@ -398,7 +401,8 @@ async def test_a_malformed_traceparent_starts_a_new_trace(kv: Client, request: p
     queue = Queue(kv, "orders")
     await queue.put("order", headers={"traceparent": "00-zz"})
     await queue.put("order")
-    spans = request.getfixturevalue("spans")  # configured after the first use
+    # Tracing is configured only now, after the queue's first use.
+    spans = request.getfixturevalue("spans")
     with span("worker"):
         await run_until(queue, lambda job: None, lambda: len(spans.named("process orders")) == 2)
     assert [one.parent for one in spans.named("process orders")] == [None, None]
@@ -483,7 +487,8 @@ async def test_prometheus_scrape_shows_the_recipe_metrics(
         ):
             views = [{"recipes_view_name": "settings"}, {"recipes_view_name": "payments"}]
             assert [values("recipes_view_staleness_seconds", **view) for view in views] == [[0], [0]]
-            proxy.cut()  # possibly before their watches have started
+            # The cut may come before the views' watches have started.
+            proxy.cut()
             await eventually(lambda: all(values("recipes_view_staleness_seconds", **view) > [0] for view in views))
             proxy.restore()
         assert not values("recipes_view_staleness_seconds", **views[0])

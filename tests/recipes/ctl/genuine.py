@@ -328,7 +328,8 @@ class Twin:
     def __init__(self, theirs: Target, ours: Target, program: str = "kvctl") -> None:
         self.theirs = theirs
         self.ours = ours
-        self._pool = ThreadPoolExecutor(1)  # both programs run at the same time
+        # One of the two programs runs on this thread, so that both run concurrently.
+        self._pool = ThreadPoolExecutor(1)
         self._leases = {theirs: "0", ours: "0"}
         self._program = program
         self.differed = False
@@ -380,10 +381,11 @@ class Twin:
             text = outcome.stdout.decode("utf-8", "backslashreplace")
         text = comparable_help(text)
         text = "" if step.no_output else re.sub("^Member +<", "Member <", server.mask(text))
-        # Go's text format has one space or two between fields, as each build of a program likes.
+        # Go's protobuf text format separates fields by one space or two, depending on the build.
         text = re.sub(r"(?m)^(memberID:\S+) +(alarm:\w+) ?$", r"\1 \2", text)
         text = re.sub(r'(?<=ETCD_INITIAL_CLUSTER=")[^"]*', lambda found: ",".join(sorted(found[0].split(","))), text)
-        if "timetolive" in step.arguments:  # what is left of a lease depends on how long the steps before took
+        # Mask the lease's remaining time, which depends on how long the earlier steps took.
+        if "timetolive" in step.arguments:
             text = re.sub(r'(remaining\(|"ttl":|"TTL" : )\d+', r"\1<SECONDS>", text)
         if step.unordered:
             text = "\n".join(sorted(text.split("\n")))
@@ -400,7 +402,8 @@ class Twin:
 
 def comparable_help(text: str) -> str:
     """Reduce a help text to what scripts rely on: etcdctl's commands, and its flags with their types and defaults."""
-    start = re.search(r"Usage:\n|\A.*:\n\n(?= +--)", text)  # the second is the output of "options"
+    # The second alternative matches the output of the "options" command.
+    start = re.search(r"Usage:\n|\A.*:\n\n(?= +--)", text)
     if start is None:
         return text
     before, usage = text[: start.start()], text[start.end() :]

@@ -241,7 +241,8 @@ SCRIPTS: dict[str, list[Step]] = {
         Step("lease keep-alive 1"),
         Step("lease keep-alive 1 --once"),
         Step("lease list extra"),
-        Step("lease grant 1"),  # made longer by the server; nothing after it may depend on whether it still lives
+        # The server raises this TTL to its minimum. No later step may depend on whether the lease has expired.
+        Step("lease grant 1"),
     ],
     "compaction": [
         *[Step(f"put c {n}") for n in range(3)],
@@ -300,7 +301,8 @@ SCRIPTS: dict[str, list[Step]] = {
         Step("member list --hex -w json"),
         Step("member list --hex -w fields"),
         Step("member list --consistency=s"),
-        Step("member list --consistency=q", no_errors=True),  # etcdctl names another flag's value
+        # The errors are not compared, because etcdctl's message shows the value of another flag.
+        Step("member list --consistency=q", no_errors=True),
         Step("downgrade"),
         Step("downgrade validate"),
         Step("downgrade validate 3.6 extra"),
@@ -422,7 +424,8 @@ SCRIPTS: dict[str, list[Step]] = {
         Step("get absent --endpoints=http://{endpoint}", environ={"ETCDCTL_ENDPOINTS": ""}),
         Step(f"get absent --endpoints={NOBODY},{{endpoint}}", environ={"ETCDCTL_ENDPOINTS": ""}),
         Step("get a --endpoints", environ={"ETCDCTL_ENDPOINTS": ""}, more=("",)),
-        Step("get a --command-timeout=150ms --insecure-transport=false", errors_only=True),  # we add the remedy
+        # Only the `Error:` lines are compared, because kvctl prints additional advice.
+        Step("get a --command-timeout=150ms --insecure-transport=false", errors_only=True),
         Step("get a --cacert", more=("",)),
         Step("get a --cacert=/not/there"),
         Step("get a --cert=/not/there"),

@@ -79,9 +79,9 @@ SECURE: dict[str, dict[str, Any]] = {
 }
 
 OTHER_FLAGS = {
-    *("debug", "write-out", "hex"),  # not about connections
-    *("command-timeout", "discovery-srv"),  # tested below
-    *("insecure-discovery", "discovery-srv-name"),  # only qualify --discovery-srv
+    *("debug", "write-out", "hex"),  # These flags do not affect connections.
+    *("command-timeout", "discovery-srv"),  # These flags are tested separately below.
+    *("insecure-discovery", "discovery-srv-name"),  # These flags only modify --discovery-srv.
 }
 
 
@@ -175,11 +175,13 @@ def intercepted(files: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.chdir(files)
     monkeypatch.setattr(transport.Client, "__init__", _of_blocking_client)
     monkeypatch.setattr(Core, "__init__", _of_library_client)
-    monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *_: None)  # slow
+    # Loading the system's CA certificates is slow.
+    monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *_: None)
     monkeypatch.setattr("logging.basicConfig", lambda **_: None)
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setitem(sys.modules, "application", SimpleNamespace(service=service))
-    with socket.create_server(("127.0.0.1", 0)) as listener:  # the console binds its port before it connects
+    # The console binds its port before it connects to the store, so give it a free one.
+    with socket.create_server(("127.0.0.1", 0)) as listener:
         monkeypatch.setattr("recipes.ctl.console.server.bind_sockets", lambda *_: [listener])
         yield
 
@@ -195,7 +197,8 @@ def test_kvctl_connection_flags_and_variables_reach_the_client(command: str) -> 
     for table in (EXPECTED, SECURE):
         flags = [*" ".join(table).split(), "--command-timeout=12s"]
         expected = {name: value for settings in table.values() for name, value in settings.items()}
-        if command == "endpoint health":  # it has a client for each endpoint
+        # This command creates one client for each endpoint.
+        if command == "endpoint health":
             expected["endpoints"] = expected["endpoints"][:1]
         pairs = [flag[2:].split("=") for flag in flags]
         variables = {f"ETCDCTL_{name.upper().replace('-', '_')}": value for name, value in pairs}
@@ -204,7 +207,8 @@ def test_kvctl_connection_flags_and_variables_reach_the_client(command: str) -> 
                 pytest.fail(f"it did not connect: {kvctl(*words, *command_line(command), environ=environ)}")
             settings = raised.value.settings
             assert {name: settings[name] for name in expected} == expected
-            assert settings.get("timeout", 12) == 12  # the blocking client gets it with each call
+            # The blocking client has no timeout setting, because it gets the timeout with each call.
+            assert settings.get("timeout", 12) == 12
     code, output = kvctl("--discovery-srv=example.invalid", *command_line(command))
     assert (code, "discovery by DNS is not supported" in output) == (1, True)
 
@@ -229,7 +233,8 @@ def test_console_connection_for_a_logged_in_user_does_not_inherit_the_default_au
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no Unix sockets")
 def test_kvctl_works_over_a_unix_socket_with_a_token_and_size_limits() -> None:
-    with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
+    # tmp_path may be too long for the path of a Unix socket.
+    with tempfile.TemporaryDirectory() as directory:
         node = NodeProcess()
         node.args.append(f"--listen-client-urls={node.client_url},unix://{directory}/kv.sock")
         flags = [f"--endpoints=unix://{directory}/kv.sock", "--command-timeout=60s", "--dial-timeout=60s"]

@@ -39,7 +39,8 @@ def snapshot(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(("ours", "theirs"), [("status", "snapshot status"), ("hashkv", "hashkv")])
 def test_kvctl_snapshot_describes_files_like_etcdutl(snapshot: Path, output: str, ours: str, theirs: str) -> None:
     copy = snapshot.with_name("copy.db")
-    shutil.copy(snapshot, copy)  # etcdutl hashkv writes to the file
+    # etcdutl gets a copy, because its hashkv command writes to the file.
+    shutil.copy(snapshot, copy)
     command = [newest().etcdutl, *theirs.split(), str(copy), "-w", output]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     errors = "".join(line for line in done.stderr.splitlines(keepends=True) if line.startswith("Error:"))
@@ -86,7 +87,8 @@ def test_failed_snapshot_restore_creates_no_data_dir(tmp_path: Path, arguments: 
 def test_snapshot_restore_fills_a_volume_in_place(snapshot: Path, tmp_path: Path, wal: str) -> None:
     volume = tmp_path / "volume"
     (volume / "lost+found").mkdir(parents=True)
-    (volume / ".restoring" / "member").mkdir(parents=True)  # left by a killed restore
+    # A restore that was killed leaves this folder behind.
+    (volume / ".restoring" / "member").mkdir(parents=True)
     flags = [f"--data-dir={volume}", f"--wal-dir={wal and volume / wal}"]
     assert kvctl("snapshot", "restore", str(snapshot), *flags)[0] == 0
     assert {path.name for path in volume.iterdir()} == {"lost+found", "member", wal} - {""}

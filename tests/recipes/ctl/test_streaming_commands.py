@@ -143,7 +143,7 @@ def test_watch_resumes_after_a_restart_of_the_server(tmp_path_factory: pytest.Te
         server.stop()
 
 
-# locks
+# Tests of the lock command.
 
 
 @pytest.mark.parametrize("program", EITHER_PROGRAM)
@@ -257,7 +257,7 @@ def test_lock_command_runs_its_program_to_completion_while_the_lock_is_held(serv
     assert (outcome.code, outcome.stdout.decode(), outcome.stderr) == (0, f"{words[0]}\n", b"")
 
 
-# elections
+# Tests of the elect command.
 
 
 @pytest.mark.parametrize(("leader", "follower"), PAIRS)
@@ -315,7 +315,7 @@ def test_elect_command_prints_the_leader_like_etcdctl_in_non_default_output_form
     assert seen[0] == seen[1]
 
 
-# leases
+# Tests of the lease commands.
 
 
 @contextmanager
@@ -339,7 +339,8 @@ def renewed(server: Server, lease: str) -> Iterator[None]:
 @pytest.mark.parametrize("program", EITHER_PROGRAM)
 def test_lease_keep_alive_renews_until_the_lease_is_revoked(server: Server, program: str) -> None:
     lease = server.kvctl(["lease", "grant", "2"]).stdout.decode().split()[1]
-    with renewed(server, lease):  # the program may need longer than the TTL to start
+    # The test renews the lease at first, because the program may need longer than the TTL to start.
+    with renewed(server, lease):
         running = server.run(program, "lease", "keep-alive", lease)
         first = running.lines(1)
     assert first + running.lines(1) == [f"lease {lease} keepalived with TTL(2)"] * 2

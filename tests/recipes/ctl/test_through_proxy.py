@@ -97,7 +97,8 @@ async def test_waiting_kvctl_command_survives_stream_resets_by_a_proxy(
 
 async def test_elect_listener_resumes_after_compaction(node: NodeProcess, proxy: Proxy) -> None:
     async with Client(node.endpoint, timeout=SECONDS) as kv, asyncio.timeout(SECONDS):
-        lease = await kv.grant_lease(600)  # a key without one would be data
+        # An election ignores keys without a lease, so the leader's key needs one.
+        lease = await kv.grant_lease(600)
         await kv.put("boss/1", "old", lease=lease)
         said = await proxy.kvctl("elect", "boss", "--listen")
         await proxy.await_stream()

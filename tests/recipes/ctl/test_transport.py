@@ -18,7 +18,8 @@ def test_kvctl_client_blocked_in_wait_returns_early_when_another_thread_wakes_it
         thread = threading.Thread(target=lambda: (news.append("line"), wake()))
 
         def has_news() -> bool:
-            if thread.ident is None:  # only after the first look
+            # Start the thread during the first check, so that the wait has to be woken up.
+            if thread.ident is None:
                 thread.start()
                 return False
             return bool(news)

@@ -295,7 +295,8 @@ async def virtual_hosts(tls: ssl.SSLContext | None = None, **statuses: int) -> A
         (0, 200, "address web web", ""),
         (503, 200, "address address", "HTTP 503"),
         (599, 200, "address address", "HTTP 599"),
-        (404, 503, "address web address web", "HTTP 503"),  # The address may work once the application has started.
+        # The check tries the address again each time, because it may work once the application has started.
+        (404, 503, "address web address web", "HTTP 503"),
         (400, 404, "address web address web", "HTTP 400.*HTTP 404.*Host: web"),
     ],
 )
@@ -335,7 +336,8 @@ async def test_https_path_check_accepts_a_certificate_for_the_address_or_for_the
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(pair.cert, pair.key)
     trusting = ssl.create_default_context(cafile=authority.file)
-    monkeypatch.setitem(AsyncHTTPClient().defaults, "ssl_options", trusting)  # as AsyncHTTPClient.configure() does
+    # AsyncHTTPClient.configure() sets the defaults in the same way.
+    monkeypatch.setitem(AsyncHTTPClient().defaults, "ssl_options", trusting)
     async with virtual_hosts(tls, address=address_status, web=web_status) as (address, hosts):
         check: Any = health_check.check_of("/healthz", f"https://{address}", 30, "web")
         for _ in range(2):

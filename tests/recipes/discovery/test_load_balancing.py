@@ -38,7 +38,8 @@ def test_rendezvous_hashing_is_weighted_and_remaps_only_the_keys_of_a_removed_in
     everybody = [SMALL, LARGE, THIRD]
     before = {key: Rendezvous().pick(everybody, {}, key).id for key in keys}
     counts = Counter(before.values())
-    assert 1500 < counts["2"] < 1750  # 9 of 11
+    # The large instance has 9/11 of the total weight.
+    assert 1500 < counts["2"] < 1750
     after = {key: Rendezvous().pick([SMALL, THIRD], {}, key).id for key in keys}
     assert all(after[key] == before[key] for key in keys if before[key] != "2")
     assert set(after.values()) == {"1", "3"}

@@ -34,18 +34,22 @@ def test_ejection_lasts_longer_each_time_and_ends_with_a_success() -> None:
 
     assert not fail()
     assert not outliers.report("1", failed=False)
-    assert not fail()  # only failures in a row count
+    # Only consecutive failures count, so the success has reset the count.
+    assert not fail()
     assert fail()
     assert outliers.keep(both) == [LARGE]
-    assert not fail()  # one that was under way
+    # The failure of a call that was already in flight does not eject the instance again.
+    assert not fail()
     clock.seconds = 10
     assert outliers.keep(both) == both
-    assert fail()  # on trial: one is enough
+    # After the instance has returned, a single failure ejects it again.
+    assert fail()
     clock.seconds = 29.9
     assert outliers.keep(both) == [LARGE]
     clock.seconds = 30
     assert fail()
-    clock.seconds = 59.9  # 30, not 40
+    # The third ejection lasts the maximum of 30 seconds, instead of doubling to 40.
+    clock.seconds = 59.9
     assert outliers.keep(both) == [LARGE]
     clock.seconds = 60
     assert not outliers.report("1", failed=False)
@@ -94,7 +98,8 @@ def test_default_policy_ejects_after_five_failures_for_thirty_seconds_and_at_mos
     clock = Clock()
     outliers = Outliers(Ejection(), clock)
     assert [outliers.report("1", failed=True) for _ in range(4)] == [False] * 4
-    for seconds in (30, 60, 120, 240, *[300] * 1100):  # Unbounded doubling would overflow a float.
+    # The test runs many rounds, because doubling without a bound would overflow a float.
+    for seconds in (30, 60, 120, 240, *[300] * 1100):
         assert outliers.report("1", failed=True)
         clock.seconds += seconds - 0.5
         assert outliers.keep([SMALL, LARGE]) == [LARGE]

@@ -69,7 +69,8 @@ async def test_pending_health_check_does_not_block_registration_open(kv: Client)
     serving = asyncio.Event()
 
     async def answers() -> bool:
-        await serving.wait()  # the socket takes the connection, and nobody answers yet
+        # Simulate a server that accepts the connection but does not respond yet.
+        await serving.wait()
         return True
 
     async with Registry(kv).discover("web") as view:
@@ -78,7 +79,8 @@ async def test_pending_health_check_does_not_block_registration_open(kv: Client)
             assert not registration.healthy
             assert not view.instances
             serving.set()
-            await addresses(view, "a:1")  # long before the next regular check
+            # The instance registers as soon as the pending check succeeds, long before the next regular one.
+            await addresses(view, "a:1")
             assert registration.state is RegistrationState.REGISTERED
         assert registration.state is RegistrationState.CLOSED
 
@@ -183,7 +185,8 @@ async def test_forked_child_cannot_change_the_parent_registration(endpoint: str,
     assert process.stdin is not None
     assert process.stdout is not None
     first = json.loads(await process.stdout.readline())
-    process.stdin.close()  # the workers end
+    # Closing its input makes the program stop its workers.
+    process.stdin.close()
     last = json.loads(await process.stdout.readline())
     assert await process.wait() == 0
     for said in first["workers"]:
@@ -208,7 +211,8 @@ async def test_registration_open_and_close_honour_timeouts_during_an_outage(
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.2):
                 await registration.close()
-        assert loop.time() - began < 2  # and not the ttl, the drain or the client's timeout
+        # Neither call has waited for the TTL, the drain period or the client's timeout.
+        assert loop.time() - began < 2
         assert {late.state, registration.state} == {RegistrationState.CLOSED}
         proxy.restore()
         async with Registry(kv).discover("web") as view:
@@ -229,7 +233,8 @@ async def test_registration_rewrites_its_record_when_a_restored_store_lacks_it(
         lease = registration.session.lease_id
         with EmbeddedNode() as restored:
             async with restored.client(namespace=namespace) as elsewhere:
-                await elsewhere.grant_lease(600, lease_id=lease)  # the backup has the lease, and not the record
+                # Simulate a backup that contains the lease but not the instance's record.
+                await elsewhere.grant_lease(600, lease_id=lease)
                 proxy.redirect(restored.endpoint)
                 async with Registry(elsewhere).discover("web") as view:
                     await addresses(view, "a:1")

@@ -108,7 +108,8 @@ async def test_instance_registers_again_after_its_lease_is_lost(kv: Client, conn
         await expire_session(lost)
         await asyncio.wait_for(removed.wait(), SECONDS)
         await registration.registered(timeout=SECONDS)
-        await addresses(view, "b:1")  # the current record, not the first
+        # The registration restores its current record, and not the one that it started with.
+        await addresses(view, "b:1")
         assert registration.session is not lost
         item = await kv.get("services/s/1")
         assert item is not None
@@ -150,7 +151,8 @@ async def test_registration_close_keeps_the_record_of_a_process_that_took_over_i
         await addresses(view, "new:1")
         await old.close()
         item = await kv.get("services/s/1")
-        assert item is not None  # the old one did not take the new one's record along
+        # Closing the old registration has not deleted the new one's record.
+        assert item is not None
         await new.close()
         await addresses(view)
 
@@ -164,7 +166,8 @@ async def test_dead_instance_leaves_discovery_when_its_ttl_expires(kv: Client, c
         pause_session(session)
         task = registration._task
         assert task is not None
-        task.cancel()  # its process is dead
+        # Simulate the death of the registered process.
+        task.cancel()
         await addresses(view)
         assert session.state is SessionState.LOST
     await registration.close()
@@ -182,7 +185,8 @@ async def test_discovery_view_keeps_instances_during_an_outage_and_reports_stale
     ):
         await view.wait_for(timeout=SECONDS)
         assert view.stale_seconds == 0
-        async with kv.watch("services/", prefix=True) as events:  # the view's watch runs too: same stream, older
+        # Once this watch has started, so has the view's, which was requested earlier on the same stream.
+        async with kv.watch("services/", prefix=True) as events:
             proxy.cut()
             with pytest.raises(TimeoutError):
                 await events.next(0.1)
@@ -240,10 +244,12 @@ async def test_discovery_view_drops_an_instance_removed_at_the_compact_revision(
         Registry(kv).discover("s") as view,
     ):
         await addresses(view, "goes:1")
-        async with kv.watch("s"):  # the view's watch runs too: same stream, older
+        # Once this watch has started, so has the view's, which was requested earlier on the same stream.
+        async with kv.watch("s"):
             proxy.cut()
         await goes.close()
-        await compact(other)  # the watch resumes here, and etcd 3.5.1 has forgotten the deletion
+        # The watch will resume at the compacted revision, where etcd 3.5.1 no longer reports the deletion.
+        await compact(other)
         proxy.restore()
         await addresses(view)
 
@@ -310,7 +316,8 @@ async def test_registration_and_discovery_view_survive_dropped_connections(kv: C
             drop_connection(kv)
             await registration.update(address=f"a:{number}", timeout=SECONDS)
             await addresses(view, f"a:{number}")
-        assert set(changes) == {"changed"}  # a live instance is never away
+        # The view never reported the instance as removed during the reconnects.
+        assert set(changes) == {"changed"}
 
 
 async def test_cancelled_registration_open_leaves_no_record(kv: Client) -> None:
@@ -361,7 +368,8 @@ async def test_instance_is_deregistered_while_its_health_check_fails(kv: Client,
         await opening
         await addresses(view, "a:1")
         answers["healthy"] = False
-        await addresses(view)  # long before its ttl
+        # The unhealthy instance is removed long before its TTL expires.
+        await addresses(view)
         assert not registration.healthy
         await kv.get("a round trip")
         assert registration.session is None
@@ -390,7 +398,8 @@ async def test_discovery_view_opens_from_its_cache_file_during_an_outage(
             with pytest.raises(ClientError):
                 await Registry(kv).discover("s").open()
             with pytest.raises(ClientError):
-                await Registry(kv).discover("other", cache=cache).open()  # the file is of another service
+                # The cache file belongs to another service, so it cannot be used.
+                await Registry(kv).discover("other", cache=cache).open()
             async with Registry(kv).discover("s", cache=cache) as view:
                 assert (view.pick().address, view.pick().tags) == ("old:1", ("eu",))
                 assert view.stale_seconds > 0
@@ -402,7 +411,7 @@ async def test_discovery_view_opens_from_its_cache_file_during_an_outage(
 
 async def test_service_registry_reads_and_writes_records_in_the_go_grpc_resolver_format(kv: Client) -> None:
     registry = Registry(kv, format="grpc-naming")
-    # As written by Go's manager for target "prod/payments", once with a struct as metadata, once without any.
+    # Go's endpoint manager writes these records for the target "prod/payments", without and with metadata.
     await kv.put("prod/payments/10.0.0.9:80", '{"Op":0,"Addr":"10.0.0.9:80","Metadata":null}')
     await kv.put("prod/payments/10.0.0.8:80", '{"Op":0,"Addr":"10.0.0.8:80","Metadata":{"zone":"b","shard":3}}')
     async with (
@@ -415,12 +424,13 @@ async def test_service_registry_reads_and_writes_records_in_the_go_grpc_resolver
         assert item.text == '{"Op":0,"Addr":"10.0.0.5:80","Metadata":null}'
         rich = await kv.get("prod/payments/rich")
         assert rich is not None
-        assert isinstance(json.loads(rich.value)["Metadata"], str)  # an object would make Go's resolver panic
+        # The metadata is stored as a string, because a JSON object would make Go's resolver panic.
+        assert isinstance(json.loads(rich.value)["Metadata"], str)
         by_address = {instance.address: instance for instance in view.instances}
         assert len(by_address) == 4
         assert by_address["10.0.0.8:80"].metadata == {"zone": "b", "shard": "3"}
         assert (by_address["10.0.0.6:80"].weight, by_address["10.0.0.6:80"].tags) == (2, ("gpu",))
-        # Go's readers know no status: who wants no calls has no record.
+        # Go's format has no status, so a draining instance deletes its record instead.
         await plain.update(status="draining", timeout=SECONDS)
         assert await kv.get("prod/payments/me") is None
         await plain.update(status="up", timeout=SECONDS)
@@ -484,7 +494,8 @@ async def test_discovery_view_ejects_an_instance_whose_calls_fail(kv: Client, ca
         assert bad == 2
         assert "calls to bad:1 are failing" in caplog.text
         assert not view._outstanding
-        with pytest.raises(ZeroDivisionError):  # the application's own mistake says nothing about the instance
+        # An error in the application's own code does not count as a failure of the instance.
+        with pytest.raises(ZeroDivisionError):
             async with view.borrow() as instance:
                 raise ZeroDivisionError
         assert view.pick().address == "good:1"

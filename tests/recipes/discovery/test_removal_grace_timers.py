@@ -118,7 +118,8 @@ def test_each_missed_removal_postpones_the_count_but_other_changes_do_not(view: 
     assert view.removed_after(0.75) == ""
     view.register("c")
     assert view.removed_after(0.25) == "ab"
-    assert view.timers.pending == 2  # the two grace periods
+    # Each of the two grace periods has a timer.
+    assert view.timers.pending == 2
 
 
 def test_minority_is_a_last_resort_until_it_registers_or_is_replaced_or_its_grace_period_ends(view: View) -> None:

@@ -79,7 +79,8 @@ class Counting(RoundRobin):
 
     def pick(self, instances: Any, outstanding: Any, key: str | None = None) -> Instance:
         calls = self.calls
-        time.sleep(0.001)  # invites a lost update
+        # The sleep makes a lost update likely if two threads get here concurrently.
+        time.sleep(0.001)
         self.calls = calls + 1
         return instances[0]
 

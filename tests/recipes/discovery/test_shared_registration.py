@@ -183,7 +183,8 @@ async def test_request_just_before_a_write_is_not_overwritten(server: Server, pl
     sibling = await server.add_sibling()
     if has_record:
         await server.write(sibling)
-        server.requests.allow("Txn")  # This attempt conflicts, and reads the record.
+        # Let the first txn through. It conflicts with the sibling's write, and reads the record.
+        server.requests.allow("Txn")
     if place == "record":
         server.requests.before("Txn", lambda: server.write(sibling, wish="draining"))
     else:

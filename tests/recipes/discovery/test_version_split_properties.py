@@ -106,6 +106,6 @@ async def test_calls_reach_the_right_version(kv: Client, strategy: str) -> None:
                 shares = random_shares(rng)
                 check_versions_without_a_share(view, shares, ())
                 check_versions_without_a_share(view, shares, [one for one in view.available if rng.random() < 0.4])
-                # A zone around the split comes before the shares.
+                # If the split is nested in a zone preference, the zone takes precedence, so this check does not apply.
                 if strategy != "split within zone":
                     check_newest_version(view, shares, working)

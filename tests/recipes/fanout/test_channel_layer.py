@@ -70,7 +70,8 @@ async def test_a_join_that_is_lost_with_the_store_still_takes_effect(
     lost = []
     async with EmbeddedNode() as empty, FaultProxy(node.endpoint) as proxy:
         earlier = site.peer(Group, node.endpoint)
-        for number in range(20):  # so that the new store's revision is lower
+        # Raise the first store's revision, so that the revision of the store that replaces it is lower.
+        for number in range(20):
             await earlier.send(number)
         monkeypatch.setattr(Router, "_apply", lambda _, record: lost.append(record))
         peer = await site.receiver(Group, proxy.endpoint)
@@ -112,7 +113,8 @@ async def test_the_channel_of_an_ended_consumer_is_forgotten(site: Site, node: E
 async def test_flush_deletes_messages_and_groups_in_all_processes(site: Site, endpoint: str) -> None:
     own, other = await site.receiver(Group, endpoint), await site.receiver(Group, endpoint)
     jobs = site.peer(Named, endpoint)
-    assert await unread(other) == []  # Its process has read its join.
+    # This also makes sure that the other process has seen its channel join the group.
+    assert await unread(other) == []
     await own.send("old")
     await jobs.send("old")
     await own.layer.flush()
@@ -220,7 +222,8 @@ async def test_a_message_that_a_cancelled_worker_took_goes_to_the_next_one(
     with pytest.raises(asyncio.CancelledError):
         await receiving
     if not is_same_process:
-        await eventually(lambda: requests.sent.count("Txn") == 2)  # The second one puts the message back.
+        # Wait for the second txn, which puts the message back.
+        await eventually(lambda: requests.sent.count("Txn") == 2)
         monkeypatch.setattr(named, "HOLD_SECONDS", NEVER)
         worker = site.peer(Named, endpoint)
     assert await worker.receive() == ["job"]

@@ -48,7 +48,8 @@ def namespace() -> str:
 
 @pytest.mark.only_warnings
 async def test_the_documented_grants_suffice(site: Site, kind: type[Peer], monkeypatch: pytest.MonkeyPatch) -> None:
-    sender = site.peer(kind, None)  # It reads the environment at its first use.
+    # The sender reads the environment only at its first use, so it also gets the user that is set below.
+    sender = site.peer(kind, None)
     monkeypatch.setenv("KVCTL_USER", "web:pw")
     receiver = await site.receiver(kind, None)
     await sender.send("hello")

@@ -26,7 +26,8 @@ async def test_an_emitter_pauses_once_in_an_outage_and_its_events_arrive_afterwa
     receiver = await site.receiver(Room, endpoint)
     emitter = site.peer(Room, proxy.endpoint, write_only=True, timeout=0.3)
     proxy.cut()
-    async with asyncio.timeout(SECONDS_MAX):  # A pause for each event would exceed this.
+    # The loop would exceed this timeout if each send waited for the unreachable store.
+    async with asyncio.timeout(SECONDS_MAX):
         for number in range(250):
             await emitter.send(number)
     proxy.restore()

@@ -144,7 +144,8 @@ def calling(
     library: str, client: Any, services: Any = (), ca: str | None = None, connections: int = 100
 ) -> Iterator[Caller]:
     """Yield a caller that uses a library. A body is bytes, or an iterator over four bytes."""
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # loading the system's CAs is slow
+    # The context is created without the system's CAs, because loading them is slow.
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if ca is not None:
         tls.load_verify_locations(ca)
     with asyncio.Runner() as runner:

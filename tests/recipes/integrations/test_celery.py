@@ -195,7 +195,8 @@ def test_celery_beat_resumes_after_a_clock_that_was_ahead_is_corrected(
 ) -> None:
     right = fleet.start({"poll": 60})
     fleet.start({"poll": 60}, skew=24 * HOUR)
-    assert fleet.advance(60, right) == ["poll"]  # sent by the other one
+    # This run is sent by the scheduler whose clock is ahead.
+    assert fleet.advance(60, right) == ["poll"]
     assert "recorded by a wrong clock" in caplog.text
     assert fleet.advance(60, right) == ["poll"]
 
@@ -206,7 +207,8 @@ def test_celery_beat_does_not_resend_a_crontab_changed_to_an_earlier_time_today(
 ) -> None:
     assert fleet.advance(HOUR, fleet.start({"report": crontab(0, 13)})) == ["report"]
     fleet.advance(3 * HOUR)
-    changed = fleet.start({"report": crontab(0, hour)}, timezone=zone)  # 15:00 UTC either way
+    # In both test cases, the new schedule is due at 15:00 UTC.
+    changed = fleet.start({"report": crontab(0, hour)}, timezone=zone)
     assert fleet.advance(23 * HOUR - 1, changed) == []
     assert fleet.advance(1, changed) == ["report"]
 
@@ -214,9 +216,10 @@ def test_celery_beat_does_not_resend_a_crontab_changed_to_an_earlier_time_today(
 def test_celery_beat_does_not_send_a_changed_crontab_early_after_a_second_restart(fleet: Fleet) -> None:
     assert fleet.advance(HOUR, fleet.start({"report": crontab(0, 13)})) == ["report"]
     fleet.advance(6 * HOUR)
-    fleet.start({"report": crontab(0, 17)})  # at 19:00
+    fleet.start({"report": crontab(0, 17)})  # It is now 19:00.
     fleet.advance(20 * HOUR)
-    restarted = fleet.start({"report": crontab(0, 17)})  # at 15:00, after the old schedule's next run
+    # It is now 15:00 on the next day, which is after the old schedule's next run.
+    restarted = fleet.start({"report": crontab(0, 17)})
     assert fleet.advance(2 * HOUR - 1, restarted) == []
     assert fleet.advance(1, restarted) == ["report"]
 

@@ -89,7 +89,7 @@ def broken_requests() -> Iterator[bytes]:
     raise OSError("cannot read the upload")
 
 
-# Blocking scenarios. Each yields what it observes.
+# Scenarios for blocking channels. Each yields what it observes.
 
 
 def four_kinds(channel: Any, server: Server) -> Iterator[object]:
@@ -175,7 +175,7 @@ def waiting_for_ready(channel: Any, server: Server) -> Iterator[object]:
     yield outcome(future.result, 0.02), future.cancel(), status(future), outcome(future.result)
 
 
-# Async scenarios.
+# Scenarios for async channels.
 
 
 async def async_four_kinds(channel: Any, server: Server) -> AsyncIterator[object]:
@@ -248,7 +248,7 @@ async def async_unreachable(channel: Any, server: Server) -> AsyncIterator[objec
     yield await async_outcome(start(channel, "unary_unary", b"a", timeout=0.05, wait_for_ready=True))
 
 
-# The comparisons.
+# The tests, which compare what each scenario observes on our channel and on grpcio's.
 
 
 def compare(cluster: sync.Client, address: str, observe: Callable[[Any], list[object]]) -> list[object]:

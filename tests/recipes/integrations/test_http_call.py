@@ -234,7 +234,8 @@ def test_https_connection_is_reused_only_for_the_name_it_was_verified_for(
 def test_proxy_credentials_reach_only_the_proxy(
     library: str, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    proxy = backend("close")  # aiohttp 3.13.0 omits the credentials on a reused connection
+    # The proxy closes each connection, because aiohttp 3.13.0 omits the credentials on a reused one.
+    proxy = backend("close")
     instance = backend()
     monkeypatch.setenv("http_proxy", f"http://ada:secret@{proxy.address}")
     register(cluster, instance.address)

@@ -47,4 +47,5 @@ def test_httpx_http2_connection_is_reused_only_for_the_same_service(
         server.stop(None).wait()
     assert first.http_version == "HTTP/2"
     assert b"127.0.0.1" in first.content
-    assert second.content == first.content  # the same client port
+    # Both responses name the same client port, so the connection was reused.
+    assert second.content == first.content

@@ -98,7 +98,8 @@ def test_reset_during_the_body_raises_the_error_of_the_socket(cluster: sync.Clie
 
         async def respond_in_part(_: object) -> None:
             connection = stack.enter_context(listener.accept()[0])
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # close() then resets
+            # With a linger time of 0, close() resets the connection.
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx")
 
         async def call() -> None:

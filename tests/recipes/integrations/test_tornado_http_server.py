@@ -101,7 +101,8 @@ async def test_upload_finishes_although_the_server_had_no_connections_earlier(si
     await reader.readuntil(b"\r\n\r\n")
     shutdown = site.shut_down()
     assert await idle.read() == b""
-    for _ in range(100):  # A shutdown that does not wait needs only a few iterations of the loop.
+    # A shutdown that wrongly ignored the request would finish within these loop iterations.
+    for _ in range(100):
         await asyncio.sleep(0)
     assert not shutdown.done()
     writer.write(b"photo")
@@ -112,7 +113,8 @@ async def test_upload_finishes_although_the_server_had_no_connections_earlier(si
 async def test_handler_is_cancelled_also_if_instrumentation_has_wrapped_it(site: Site, monkeypatch: Any) -> None:
     execute = RequestHandler._execute
 
-    async def instrumented(*args: Any, **kwargs: Any) -> None:  # as Sentry's integration does
+    # Sentry's Tornado integration wraps _execute in this way.
+    async def instrumented(*args: Any, **kwargs: Any) -> None:
         await execute(*args, **kwargs)
 
     monkeypatch.setattr(RequestHandler, "_execute", instrumented)

@@ -90,7 +90,8 @@ class Server:
 
     def is_port_closed(self) -> bool:
         with socket.socket() as probe:
-            probe.settimeout(1)  # The probes fill the backlog of a port that is open but accepts nothing.
+            # The timeout is needed because the probes can fill the backlog of an open port that accepts nothing.
+            probe.settimeout(1)
             return probe.connect_ex(("127.0.0.1", self.port)) == errno.ECONNREFUSED
 
     def assert_released_everything(self) -> None:
@@ -108,9 +109,8 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 def has_exited(pid: int) -> bool:
     try:
-        return (
-            "State:\tZ" in Path(f"/proc/{pid}/status").read_text()
-        )  # an orphan stays a zombie without an init process
+        # A zombie counts as exited, because an orphan is never reaped in a container without an init process.
+        return "State:\tZ" in Path(f"/proc/{pid}/status").read_text()
     except (FileNotFoundError, ProcessLookupError):
         return True
 
@@ -130,7 +130,8 @@ def has_exited(pid: int) -> bool:
 def test_stop_signal_finishes_requests_closes_websockets_and_exits_with_zero(
     start: Start, processes: int, number: int, to_group: bool
 ) -> None:
-    server = start(processes, DELAY="0.2" if number == signal.SIGTERM else "600")  # Ctrl-C skips the delay
+    # Ctrl-C must skip the shutdown delay, so that case gets a very long one.
+    server = start(processes, DELAY="0.2" if number == signal.SIGTERM else "600")
     pids = server.wait_until_up()
     with asyncio.Runner() as runner:
 
@@ -179,7 +180,8 @@ def test_process_pool_finishes_its_request_and_each_process_ends_as_a_main_progr
     server = start(processes, "pool", DELAY="0")
     pids = server.wait_until_up()
     pooled = server.begin("/pooled")
-    os.killpg(server.parent.pid, number)  # as a terminal and systemd do
+    # Signal the whole process group, as a terminal and systemd do.
+    os.killpg(server.parent.pid, number)
     until(server.is_port_closed, server.log)
     (server.directory / "released").touch()
     assert pooled.getresponse().read() == b"finished"
@@ -246,7 +248,8 @@ def test_finalizer_of_the_application_can_stop_its_thread(start: Start) -> None:
 @with_processes
 def test_request_that_outlasts_the_drain_period_is_cancelled_and_releases_its_lock(start: Start) -> None:
     server = start(1, DRAIN="0.1")
-    server.wait_until_up()  # serve() has registered the port by itself
+    # No port is configured in this case, so this also checks that serve() registers its own.
+    server.wait_until_up()
     server.begin("/slow")
     server.parent.send_signal(signal.SIGINT)
     assert server.parent.wait(SECONDS_MAX) == 0
@@ -260,7 +263,8 @@ def test_repeated_ctrl_c_interrupts_a_single_process_whose_event_loop_is_blocked
     server.wait_until_up()
     server.begin("/stuck")
 
-    def has_ended_after_ctrl_c() -> bool:  # repeated, because signals that are pending together count as one
+    def has_ended_after_ctrl_c() -> bool:
+        # The signal is sent repeatedly, because identical signals that are pending together are delivered only once.
         server.parent.send_signal(signal.SIGINT)
         return server.parent.poll() is not None
 
@@ -274,7 +278,8 @@ def test_no_child_outlives_a_killed_parent_even_if_its_event_loop_is_blocked(sta
     server.begin("/stuck")
     server.parent.kill()
     until(lambda: all(map(has_exited, pids)), server.log)
-    assert len(server.registered_pids()) == 1  # only the blocked child could not deregister
+    # Only the blocked child has failed to deregister.
+    assert len(server.registered_pids()) == 1
 
 
 @with_processes
@@ -315,7 +320,8 @@ def test_registering_under_fork_processes_warns_once_unless_the_parent_handles_s
     assert server.log().count("recipes.integrations.tornado.serve(svc, app, processes=N)") == warnings
 
 
-@pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")  # Tornado drops the one that it could not bind
+# Tornado does not close the socket that it failed to bind.
+@pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
 def test_port_in_use_is_a_clear_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]

@@ -208,7 +208,8 @@ if __name__ == "__main__":
         serve(svc, app, port=None if "DELAY" in os.environ else port, address="127.0.0.1", processes=processes)
         print("returned")
     elif mode == "pool":
-        warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # at each fork, since Python 3.12
+        # Since Python 3.12, each fork of a process with threads emits this warning.
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")
         atexit.register(record, "parent's hook")
         serve(svc, make_app_with_pool, address="127.0.0.1", processes=processes)
     elif mode == "finalizer":

@@ -138,7 +138,8 @@ async def test_item_that_a_dead_worker_had_prefetched_waits_for_a_suspect(kv: Cl
     async with queue.consumer() as jobs:
         claimer, session = jobs._new_claimer(), await jobs._live_session()
         claimed = []
-        while not claimed:  # the first txn only finds out that an item has a record
+        # The first txn may claim nothing, and only discover that an item has an additional record.
+        while not claimed:
             await claimer.scan(2)
             claimed = await claimer.claim(session, 2, slots=1)
         assert len(claimed) == 2

@@ -41,7 +41,7 @@ def times(expression: str, start: datetime, count: int) -> list[str]:
     return found
 
 
-# schedules
+# Tests of cron schedules.
 
 
 @pytest.mark.parametrize(
@@ -49,8 +49,10 @@ def times(expression: str, start: datetime, count: int) -> list[str]:
     [
         ("*/20 8-9 * * *", ["01 08:00", "01 08:20", "01 08:40", "01 09:00"]),
         ("5,10 0 * jan mon", ["05 00:05", "05 00:10", "12 00:05", "12 00:10"]),
-        ("0 0 13 * fri", ["02 00:00", "09 00:00", "13 00:00", "16 00:00"]),  # either will do
-        ("0 12 */10 * 0-7/2", ["01 12:00", "11 12:00", "31 12:00", "01 12:00"]),  # with a star both are needed
+        # If both the day of the month and the weekday are restricted, a day has to match only one of them.
+        ("0 0 13 * fri", ["02 00:00", "09 00:00", "13 00:00", "16 00:00"]),
+        # If one of the two day fields starts with a star, a day has to match both.
+        ("0 12 */10 * 0-7/2", ["01 12:00", "11 12:00", "31 12:00", "01 12:00"]),
         ("@weekly", ["04 00:00", "11 00:00", "18 00:00", "25 00:00"]),
         ("@midnight", ["02 00:00", "03 00:00", "04 00:00", "05 00:00"]),
     ],
@@ -130,7 +132,7 @@ def test_cron_intervals_are_aligned_to_the_unix_epoch() -> None:
         Every(0)
 
 
-# jobs
+# Tests of cron jobs.
 
 
 class Clock:
@@ -156,7 +158,8 @@ class Clock:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr(cron_module, "clock_of", lambda client: clock)
-    monkeypatch.setattr(cron_module, "SLEEP_SECONDS_MAX", 0.01)  # it looks at the clock so often
+    # The job polls the test's clock at this interval.
+    monkeypatch.setattr(cron_module, "SLEEP_SECONDS_MAX", 0.01)
     return clock
 
 
@@ -193,9 +196,11 @@ async def test_cron_catches_up_a_missed_run_only_within_the_late_limit(kv: Clien
     fire = await Cron(kv, "report", "* * * * *", late=300).next(timeout=SECONDS)
     assert fire.time == datetime(2026, 1, 1, 3, 0, tzinfo=UTC)
     with pytest.raises(TimeoutError):
-        await Cron(kv, "report", "* * * * *", late=300).next(timeout=0.1)  # taken
+        # This run has already been claimed.
+        await Cron(kv, "report", "* * * * *", late=300).next(timeout=0.1)
     with pytest.raises(TimeoutError):
-        await Cron(kv, "other", "0 * * * *", late=10).next(timeout=0.1)  # too late
+        # This run was due 30 seconds ago, which exceeds `late`.
+        await Cron(kv, "other", "0 * * * *", late=10).next(timeout=0.1)
 
 
 @pytest.mark.asyncio
@@ -209,7 +214,8 @@ async def test_cron_with_a_slow_clock_does_not_repeat_an_old_run(
         await cron.next(timeout=SECONDS)
     assert [moment.minute for moment, _ in await cron.history()] == [4, 3, 2]
     clock.is_synchronized = False
-    clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)  # its record is gone, and still it is not taken again
+    # Set the clock back to a run that is no longer in the history. It must still not be claimed again.
+    clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     with pytest.raises(TimeoutError):
         await Cron(kv, "report", 60).next(timeout=0.1)
 
@@ -250,8 +256,9 @@ async def test_cron_removes_future_runs_claimed_by_a_process_with_a_fast_clock(k
     clock.now = datetime(2026, 1, 2, 3, 0, 1, tzinfo=UTC)
     assert (await Cron(kv, "report", "0 3 * * *").next(timeout=SECONDS)).time == datetime(2026, 1, 2, 3, tzinfo=UTC)
     clock.now = datetime(2026, 1, 3, 3, 0, 1, tzinfo=UTC)
-    assert (await wrong.next(timeout=SECONDS)).time.day == 3  # its own clock was set right
-    # What older versions of the library go by is as if nothing had happened.
+    # The process whose clock was ahead works normally once its clock is corrected.
+    assert (await wrong.next(timeout=SECONDS)).time.day == 3
+    # The history, which older versions of the library rely on, has no trace of the run in the future.
     assert [item.key for item in await kv.range("fires/report/", prefix=True)] == [
         f"fires/report/2026-01-0{day}T03:00:00Z" for day in (1, 2, 3)
     ]
@@ -276,7 +283,8 @@ async def test_cron_removes_a_premature_claim_so_the_run_fires_on_time(kv: Clien
 
 @pytest.mark.asyncio
 async def test_cron_keeps_premature_claims_when_the_server_time_is_unknown(kv: Client, clock: Clock) -> None:
-    await kv.put("fires.last/report", "2026-01-02T03:00:00Z")  # who is right?
+    # The last run lies in the future. Without the server's time, the job cannot tell whose clock is wrong.
+    await kv.put("fires.last/report", "2026-01-02T03:00:00Z")
     clock.is_synchronized = False
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     with pytest.raises(TimeoutError):
@@ -301,7 +309,7 @@ async def test_cron_uses_server_time_over_a_skewed_clock_after_an_initial_outage
             assert (await taking).time < datetime.now(UTC)
 
 
-# runs that are begun again
+# Tests of runs that are retried.
 
 
 @pytest.mark.asyncio
@@ -478,7 +486,7 @@ async def test_cron_run_is_retried_if_the_async_for_body_raises_without_a_contex
         assert (await other.next(timeout=SECONDS)).tries == 2
 
 
-# run()
+# Tests of Cron.run().
 
 
 class Machines:
@@ -523,7 +531,8 @@ class Machines:
 
 @pytest_asyncio.fixture
 async def machines(kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Machines]:
-    monkeypatch.setattr(cron_module, "SLEEP_SECONDS_MAX", 0.02)  # the clock is set by hand
+    # The tests set the clock by hand, so the job has to poll it often.
+    monkeypatch.setattr(cron_module, "SLEEP_SECONDS_MAX", 0.02)
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     made = Machines(kv, clock)
     yield made
@@ -610,7 +619,8 @@ async def test_cron_run_that_always_times_out_is_abandoned(machines: Machines) -
 
 @pytest.mark.asyncio
 async def test_cron_run_is_cancelled_and_retried_after_session_loss(kv: Client, machines: Machines) -> None:
-    machines.start(retry=True, ttl=10)  # the next renewal finds the loss
+    # The TTL is short because the worker notices the revocation only at its next renewal.
+    machines.start(retry=True, ttl=10)
     first = await machines.begins(1)
     (claim,) = await kv.range("fires.claims/", prefix=True)
     await revoke_unannounced(kv, claim.lease_id)

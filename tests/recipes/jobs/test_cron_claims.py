@@ -126,7 +126,7 @@ async def store_is_full():
     raise ClientError(Code.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
 
 
-# reading
+# Tests of the reads that precede a claim.
 
 
 @pytest.mark.parametrize("excess", [0, 1])
@@ -184,7 +184,7 @@ async def test_claim_records_the_previous_second_as_missed(kv, take):
     assert list((await history(kv)).values()) == [MISSED, cron._name]
 
 
-# a claim whose response was lost
+# Tests of a claim whose response was lost.
 
 
 async def lose_response(kv, cron):
@@ -225,7 +225,7 @@ async def test_unconfirmed_claim_is_left_to_the_retry_of_a_job_that_has_retries(
     assert await take(cron, Worker("skip")) is None
 
 
-# an earlier run that is still active
+# Tests of a claim while an earlier run is still active.
 
 
 @pytest_asyncio.fixture
@@ -281,7 +281,7 @@ async def test_retry_of_the_earlier_run_goes_before_the_waiting_one(kv, take, du
     assert (await kv.get(f"fires.open/report/{day(-1)}") is not None) == has_failed
 
 
-# slots and turns
+# Tests of concurrency slots, and of the order in which workers try to claim.
 
 
 @pytest.mark.parametrize("gets_slot", [False, True])
@@ -317,7 +317,7 @@ async def test_claim_that_loses_a_race_is_not_handed_out(kv, cron, take, once_be
     assert "stepped in" not in worker.calls
 
 
-# errors
+# Tests of errors during a claim.
 
 
 async def test_claim_is_repeated_after_an_outage_without_blaming_the_other_workers(cron, take, once_before):

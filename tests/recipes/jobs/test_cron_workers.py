@@ -123,7 +123,7 @@ def count_clock_reads(clock: Clock) -> list[None]:
     return reads
 
 
-# the list
+# Tests of the list of a job's workers.
 
 
 async def test_only_a_few_of_many_cron_workers_check_each_scheduled_time(kv: Client, fleet: Fleet) -> None:
@@ -137,7 +137,8 @@ async def test_only_a_few_of_many_cron_workers_check_each_scheduled_time(kv: Cli
         return is_cheap and ranks[: ON_DUTY + 1] == [0, 1, 2, 3]
 
     await eventually(has_settled)
-    for _ in range(WINDOW_KEYS + 2):  # further than any worker has read
+    # Remove more workers from the front of the list than any remaining worker has read.
+    for _ in range(WINDOW_KEYS + 2):
         first = min(lists, key=lambda one: one.rank)
         fleet.tasks[lists.index(first)].cancel()
         await asyncio.wait({fleet.tasks.pop(lists.index(first))})
@@ -159,7 +160,8 @@ async def test_standby_cron_worker_sends_no_request_when_a_run_is_due(
         fleet.clock.now = day(number)
         await eventually(lambda number=number: number in considered)
     assert all(str(key).startswith(WORKERS) for _, key in requests)
-    assert len([name for name, _ in requests if name != "range"]) <= 2  # its entry, and the watch of its predecessors
+    # The worker writes only its own entry, and watches its predecessors.
+    assert len([name for name, _ in requests if name != "range"]) <= 2
 
 
 async def test_active_cron_worker_sends_no_request_between_scheduled_runs(
@@ -266,7 +268,7 @@ async def test_draining_cron_worker_leaves_the_worker_list_before_its_run_ends(f
     assert await states(fleet.kv) == [(1, "running")]
 
 
-# slots
+# Tests of concurrency slots.
 
 
 async def test_cron_worker_without_a_free_slot_claims_nothing_and_leaves_the_list(fleet: Fleet) -> None:
@@ -295,7 +297,7 @@ async def test_cron_retry_waits_for_a_free_concurrency_slot(kv: Client, fleet: F
     await eventually(lambda: fleet.runs == [(31, 2)])
 
 
-# claims on a shared session
+# Tests of claims on a shared session.
 
 
 def is_claim(parts: dict[str, Any]) -> bool:
@@ -367,7 +369,8 @@ async def test_cron_claim_with_an_unknown_outcome_leaves_no_claim_key_and_cannot
     await eventually(lambda: "was not started" in caplog.text)
     await eventually(lambda: no_keys(kv, CLAIMS))
     await eventually(lambda: kv.get("fires.last/report"))
-    await kv.delete("fires/", prefix=True)  # as when the history is trimmed
+    # Delete the run's record, as trimming the history would.
+    await kv.delete("fires/", prefix=True)
     assert not await txn(kv, **delayed[0])
     await fleet.run_on(2)
 

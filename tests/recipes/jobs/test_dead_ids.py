@@ -29,7 +29,8 @@ async def put(kv: Client, value: str) -> None:
 
 
 async def hand_off(kv: Client, value: str) -> None:
-    await kv.delete("queues/q/receipts/", prefix=True)  # as if ten minutes had passed since the last hand-off
+    # Delete the receipts that deduplicate transactional puts, as their expiry after ten minutes would.
+    await kv.delete("queues/q/receipts/", prefix=True)
     await kv.txn(then=[await Queue(kv, "q").prepare_put(value, id="a")])
 
 

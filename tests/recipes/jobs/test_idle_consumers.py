@@ -87,7 +87,7 @@ async def test_idle_consumers_and_election_candidates_send_no_requests(kv: Clien
         await costs.asleep(FRONT + 2)
         await eventually(lambda: len(watchers) == FRONT)
         before = costs.requests.copy()
-        # The polls of a waiter for a lock show that many intervals have passed.
+        # A waiter for a lock serves as a clock: the number of its polls shows that many poll intervals have passed.
         await stack.enter_async_context(Lock(kv, "clock", ttl=TTL))
         await stack.enter_async_context(running(Lock(polling, "clock", ttl=TTL).acquire()))
         await eventually(lambda: clock.requests["Txn"] > 20)

@@ -49,7 +49,8 @@ async def test_failed_run_once_block_runs_again_only_if_retry_is_requested(kv: C
         async with Once(kv, NAME):
             raise ZeroDivisionError("no tables")
     once = Once(kv, NAME)
-    for _ in range(2):  # being refused changes nothing
+    # Try twice, to check that a rejected attempt does not change the stored state.
+    for _ in range(2):
         with pytest.raises(UnfinishedError, match="ZeroDivisionError: no tables"):
             await once.__aenter__()
     async with Once(kv, NAME, retry=True) as again:

@@ -41,7 +41,8 @@ def after_first_read(monkeypatch: pytest.MonkeyPatch, action: Callable[[], Await
 async def test_concurrent_queue_puts_are_batched_and_cost_two_requests_per_batch(kv: Client, meter: Meter) -> None:
     puts = (Queue(kv, "mail").put(str(n), priority=n, headers={"n": str(n)}) for n in range(101))
     ids = await asyncio.gather(*puts)
-    assert meter.requests == 2 * 3  # three groups
+    # The 101 puts are sent in three batches.
+    assert meter.requests == 2 * 3
     for number in range(3):
         item = await Queue(kv, "mail").pop()
         assert (item.id, item.text, item.headers) == (ids[number], str(number), {"n": str(number)})
@@ -63,7 +64,8 @@ async def test_batched_queue_put_is_ordered_after_puts_that_finished_before_it(
         for text in ("first", "second"):
             await other.put(text)
         late.append(asyncio.create_task(queue.put("third")))
-        await asyncio.sleep(0)  # lets that put begin
+        # Let the new task start its put.
+        await asyncio.sleep(0)
 
     after_first_read(monkeypatch, put_elsewhere_then_here)
     await queue.put("concurrent")
@@ -165,7 +167,8 @@ async def test_cancelled_queue_put_is_dropped_from_its_batch(
     queue = Queue(kv, "mail")
     tasks = [asyncio.create_task(queue.put(text)) for text in TEXTS]
     if moment == "before the read":
-        await asyncio.sleep(0)  # lets the puts begin
+        # Let the tasks start their puts.
+        await asyncio.sleep(0)
         await cancel()
     else:
         after_first_read(monkeypatch, cancel)

@@ -72,7 +72,8 @@ async def test_queue_put_is_retried_after_a_fencing_conflict_with_another_produc
         await kv.put(queue._store.fence_key, "")
         return 1
 
-    monkeypatch.setattr(queue._store, "due_ms", fence_first)  # runs between the put's read and its write
+    # due_ms() runs between the put's read and its write, so the patch changes the fence key at that moment.
+    monkeypatch.setattr(queue._store, "due_ms", fence_first)
     await queue.put("to ada", delay=1)
     assert (await queue.stats()).delayed == 1
 

@@ -41,7 +41,8 @@ async def test_put_goes_behind_another_producers_items_and_then_reads_first(
     await other.put("3")
     meter.requests = 0
     await queue.put("4")
-    assert meter.requests == 2  # the failed txn supplies the revision
+    # The first txn fails but returns the current revision, so the retry needs no separate read.
+    assert meter.requests == 2
     await queue.put("5")
     assert meter.requests == 4
     assert await take_all(queue) == list("12345")
@@ -52,7 +53,8 @@ async def test_put_never_shares_a_position_with_an_earlier_item(kv: Client) -> N
     for first, second, third in zip(texts[::3], texts[1::3], texts[2::3], strict=True):
         queue = Queue(kv, "mail")
         await queue.put(first)
-        await Queue(kv, "mail").put(second)  # it reads the revision that the first producer remembers
+        # A second producer reads the same revision that the first one has cached.
+        await Queue(kv, "mail").put(second)
         await queue.put(third)
     assert await take_all(queue) == texts
 
@@ -77,14 +79,16 @@ async def test_put_goes_behind_an_item_that_was_prepared_before_it(kv: Client, e
     prepared = await queue.prepare_put("2")
     await queue.put("3")
     await kv.txn(then=[prepared])
-    revoke_all(endpoint)  # the receipt would outlast the test
+    # The lease of the put's receipt would outlast the test.
+    revoke_all(endpoint)
     assert await take_all(queue) == list("123")
 
 
 async def test_revision_from_another_connection_is_not_used(kv: Client, meter: Meter) -> None:
     queue = Queue(kv, "mail")
     await queue.put("1")
-    drop_connection(kv)  # the store may have been replaced meanwhile
+    # After a reconnect the cached revision is not trusted, because the store may have been replaced.
+    drop_connection(kv)
     await kv.get("other")
     meter.requests = 0
     await queue.put("2")

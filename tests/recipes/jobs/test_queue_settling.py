@@ -79,7 +79,8 @@ async def put_largest(queue: Queue, name: str | None) -> int:
             fits = size
         except ClientError:
             too_large = size
-    await queue.put(b"x" * (fits - 8), id=name)  # revisions and ids may have grown by a digit
+    # Leave a margin, because revisions and ids may have grown by a digit.
+    await queue.put(b"x" * (fits - 8), id=name)
     return fits - 8
 
 
@@ -108,7 +109,8 @@ async def test_item_too_large_to_dead_letter_does_not_block_later_queue_items(
     queue = Queue(kv, "chunks", max_tries=1)
     stuck, _ = await queue.put_many(["from before the limit was lowered", "small"])
     async with queue.consumer() as jobs:
-        await jobs.claim(timeout=SECONDS)  # and never settled
+        # This job is claimed and never settled.
+        await jobs.claim(timeout=SECONDS)
     original = Channel.unary
 
     async def limited(self: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:

@@ -44,9 +44,9 @@ def test_task_schedule_skips_times_over_a_minute_late_except_the_latest(schedule
 @pytest.mark.parametrize(
     ("expression", "day", "expected"),
     [
-        ("30 2 * * *", "2030-03-31", ["01:30:00"]),  # 02:30 does not exist
+        ("30 2 * * *", "2030-03-31", ["01:30:00"]),  # Daylight saving time starts, so 02:30 does not exist.
         ("30 2,3 * * *", "2030-03-31", ["01:30:00"]),
-        ("30 2 * * *", "2030-10-27", ["00:30:00"]),  # 02:30 comes twice
+        ("30 2 * * *", "2030-10-27", ["00:30:00"]),  # Daylight saving time ends, so 02:30 occurs twice.
         ("30 * * * *", "2030-10-27", ["00:30:00", "01:30:00", "02:30:00"]),
     ],
 )
@@ -56,7 +56,7 @@ def test_task_schedule_neither_repeats_nor_drops_a_time_across_dst(expression, d
     enqueued = []
     for minute in range(0, 180, 10):
         now = at(f"{minute // 60:02}:{minute % 60:02}", day)
-        # Equivalent edits in between, as by an application that stores its schedules again and again.
+        # Before each step, store an equivalent definition, as an application that keeps rewriting its schedules would.
         edit = Definition(expression + " " * (minute // 10), "Europe/Berlin", "{}")
         record, times = enqueue_until(ScheduleRecord.decode(record.redefined(edit, now).encode().encode()), now)
         enqueued += times

@@ -196,7 +196,8 @@ class TestWhoWaitsForAResult:
 async def test_expired_work_result_raises_no_result_error(kv: Client) -> None:
     work = Work(kv, "thumbnails", keep=timedelta(hours=1))
     running = asyncio.create_task(work.run(lambda job: job.set_result("small")))
-    for _ in range(2):  # the second result finds the lease of the first one gone
+    # Run twice, so that the second result has to replace the revoked lease of the first.
+    for _ in range(2):
         job_id = await work.submit("cat.png")
         assert await work.result(job_id, timeout=SECONDS) == b"small"
         await revoke_unannounced(kv, (await kv.range(f"work.results/thumbnails/{job_id}"))[0].lease_id)

@@ -161,7 +161,8 @@ async def test_reacquiring_a_lock_inside_wait_for_raises_instead_of_deadlocking(
     assert lock.is_held_by(asyncio.current_task())
     with pytest.raises(RuntimeError, match="would deadlock"):
         await asyncio.wait_for(asyncio.wait_for(lock.acquire(), SECONDS), SECONDS)
-    other = asyncio.create_task(lock.acquire())  # waits for its turn
+    # Another task does not get the deadlock error, but waits for the release.
+    other = asyncio.create_task(lock.acquire())
     assert await lock.release()
     assert held.lost.is_set()
     await asyncio.wait_for(other, SECONDS)

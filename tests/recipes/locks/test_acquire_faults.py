@@ -114,7 +114,8 @@ class Run:
     async def finish(self, task: asyncio.Task[None]) -> None:
         """Let one competitor leave whenever the task waits, and return the task's result."""
         while self.leaving and await self._harness.is_waiting(task):
-            if self.leaving:  # A fault may have let them all leave meanwhile.
+            # Check again, because an injected fault may have removed all competitors during the wait.
+            if self.leaving:
                 await self._harness.delete(self.leaving.pop(0))
         await result(task)
 
@@ -203,7 +204,8 @@ async def test_acquire_repeats_any_failed_request(harness: Harness, scenario: Sc
         async with prepared(harness, scenario) as run:
             harness.script(*[delivered] * index, unavailable, lost_response)
             await run.finish(run.start(body))
-        is_optional = (scenario.kind, request) == ("semaphore", "range")  # It reads the queue instead.
+        # A semaphore does not retry this failed read, but reads the whole queue instead.
+        is_optional = (scenario.kind, request) == ("semaphore", "range")
         assert harness.requests[index + 1] == ("read queue" if is_optional else "backoff")
         assert await harness.own_keys() == []
 
@@ -239,8 +241,10 @@ async def test_waiter_whose_key_is_deleted_before_any_request_never_holds(harnes
     async def delete_own_key() -> None:
         await harness.delete((await harness.own_keys())[0])
 
-    first = 3 if scenario.kind == "limit" else 1  # Until then it has no key.
-    last = len(scenario.requests) - (scenario.kind == "multilock")  # That request checks another key.
+    # Start at the first request that is sent after the waiter has created its key.
+    first = 3 if scenario.kind == "limit" else 1
+    # Skip a multilock's last request, which checks a different key from the one that is deleted.
+    last = len(scenario.requests) - (scenario.kind == "multilock")
     for index in range(first, last):
         async with prepared(harness, scenario) as run:
             harness.script_at(index, before(delete_own_key))
@@ -269,7 +273,8 @@ async def test_acquire_stops_if_its_session_is_lost_at_any_request(
             with pytest.raises(SessionLostError, match="the process was paused"):
                 await result(task)
             assert not run.has_entered
-            assert set(harness.requests[index + 1 :]) <= {"backoff", "range", "search"}  # These need no session.
+            # After the session is lost, only reads and backoffs may follow, since they need no session.
+            assert set(harness.requests[index + 1 :]) <= {"backoff", "range", "search"}
 
 
 @scenarios("multilock", "near a permit")
@@ -294,7 +299,8 @@ async def test_acquire_that_is_cancelled_at_any_request_leaves_nothing_behind(
     leases = set(await harness.other.leases())
     for index in range(len(scenario.requests)):
         async with prepared(harness, scenario) as run:
-            harness.script_at(index + (not is_shared), after(cancel))  # An own session starts with a grant.
+            # A contender with its own session first sends a lease grant, which shifts the index by one.
+            harness.script_at(index + (not is_shared), after(cancel))
             task = run.start(session=harness.session if is_shared else None, ttl=TTL)
             with pytest.raises(asyncio.CancelledError):
                 await run.finish(task)

@@ -67,7 +67,7 @@ async def leave_spare_lease(harness: Harness) -> int:
     return lease
 
 
-# deadlines
+# Tests of deadlines.
 
 
 @pytest.mark.parametrize(("timeout", "seconds"), [(None, CLIENT_TIMEOUT), (50, 50 + cancellation.CLEANUP_SECONDS)])
@@ -160,7 +160,7 @@ async def test_release_with_little_time_left_still_sends_its_delete(harness: Har
     assert (harness.requests[-1], harness.timeouts[-1]) == ("delete", 0.5)
 
 
-# many names
+# Tests of acquiring many locks together.
 
 MANY_NAMES = [f"rows/{row:02}" for row in range(30)]
 
@@ -228,7 +228,7 @@ async def test_outage_after_some_names_fails_the_acquire_after_the_client_timeou
         await result(locks.acquire())
 
 
-# spare leases
+# Tests of leases that are kept for reuse after a release.
 
 
 @pytest.mark.parametrize("blocking", [True, False])
@@ -290,7 +290,7 @@ async def test_overdue_shared_session_can_acquire(harness: Harness) -> None:
     assert await Lock(harness.kv, "x", session=harness.session).acquire()
 
 
-# the cause of a timeout
+# Tests of the cause that a timeout error reports.
 
 
 @pytest.fixture

@@ -34,7 +34,7 @@ class SlowQueue:
         self.rng = random.Random(seed)
         self.places = self.rng.randint(1, 4)
         self.keys: list[int] = []
-        self.deletions: list[list[kv_pb2.Event]] = [[]]  # by revision
+        self.deletions: list[list[kv_pb2.Event]] = [[]]  # The index is the revision.
         self.answers: list[Waiter] = []
         self.waiting: set[int] = set()
         self.next_revision = 0
@@ -131,7 +131,8 @@ async def test_each_lock_waiter_reads_one_key(
             tasks = await line_up(costs, [Lock(kv, "x", session=session)] * waiters)
         await asyncio.gather(*tasks)
         assert (costs.requests.total(), costs.keys) == (3 * waiters, waiters)
-        assert costs.requests["Range"] == waiters - CROWD  # of the own key: the servers sort nothing
+        # Each of these requests reads only the waiter's own key, so the server has nothing to sort.
+        assert costs.requests["Range"] == waiters - CROWD
 
 
 @counts_requests
@@ -188,7 +189,8 @@ async def test_mutual_exclusion_holds_when_lock_waiters_track_their_turn_by_coun
     node: EmbeddedNode, namespace: str, contest: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(countdown, "CROWD", 1)
-    # Not on etcd 3.5.1, which panics when a lost connection cuts a txn of reads; the campaign runs on the newest.
+    # This test runs only on kvserver, because etcd 3.5.1 panics if a connection is lost during a read-only txn. The
+    # long campaign covers the newest etcd.
     monkeypatch.setattr(interleavings, "ACTS", 4)
     assert (await interleavings.contest(node.endpoint, namespace, contest, seed=1, tasks=3)).accepted > 0
 

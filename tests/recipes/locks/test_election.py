@@ -173,7 +173,8 @@ async def test_election_observer_first_sees_the_leaders_updated_value_not_a_wait
         first = await Election(kv, NAME, session=session).campaign("one")
         second = asyncio.ensure_future(Election(kv, NAME, session=session).campaign("two"))
         await candidates(kv, 2)
-        await first.proclaim("one again")  # changed later than the candidate behind it was created
+        # The leader's key is now modified later than the second candidate's was created, which must not reorder them.
+        await first.proclaim("one again")
         assert await Observer(Election(kv, NAME).observe()).next() == "one again"
         await first.resign()
         await (await second).resign()
@@ -242,7 +243,8 @@ async def test_election_interoperates_with_etcdctl_elect(
     assert leader.text == "theirs"
     mine = asyncio.ensure_future(Election(kv, NAME).campaign("mine"))
     await candidates(kv, 2)
-    theirs.terminate()  # resigns
+    # etcdctl resigns on SIGTERM.
+    theirs.terminate()
     leadership = await asyncio.wait_for(mine, SECONDS)
     await leadership.resign()
     listening.terminate()

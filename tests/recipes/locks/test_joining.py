@@ -218,7 +218,7 @@ async def test_cancelled_join_on_an_own_session_is_cancelled_and_its_lease_revok
     assert harness.requests == ["grant", "put", "revoke"]
 
 
-# semaphores
+# Tests of joining a semaphore's queue.
 
 
 @pytest.mark.parametrize("fault", [delivered, lost_response])
@@ -251,7 +251,7 @@ async def test_last_permit_is_taken_with_two_requests_and_released_despite_an_ou
     assert await harness.own_keys() == []
 
 
-# the optimistic txn
+# Tests of the optimistic txn, which assumes that the lock is free.
 
 
 @pytest.mark.parametrize("kind", ["lock", "election", "writer"])
@@ -281,7 +281,7 @@ async def test_contender_whose_optimistic_txn_fails_waits_for_the_holder(harness
     assert harness.requests == ["put", "put"]
 
 
-# what the other recipes use
+# Tests of the parts of Contender that other recipes use.
 
 
 async def test_contender_reports_whether_it_had_to_wait(harness: Harness, place: Contender) -> None:

@@ -101,7 +101,8 @@ async def test_acquiring_a_free_lock_needs_no_extra_request_for_unrelated_keys_u
     kv: Client, costs: Costs, kind: str
 ) -> None:
     await store(kv, "status")
-    for _ in range(2):  # the first gets the lease
+    # Only the second round is measured, because the first also has to grant a lease.
+    for _ in range(2):
         costs.requests.clear()
         async with MAKERS[kind](kv, "order", ttl=TTL):
             pass
@@ -125,7 +126,8 @@ async def test_lock_waiter_reads_only_a_few_of_many_unrelated_keys_under_the_loc
 async def test_many_lock_waiters_all_acquire_despite_an_unrelated_key_under_the_lock_prefix(
     kv: Client, costs: Costs, monkeypatch
 ) -> None:
-    monkeypatch.setattr("recipes.locks.contender.POLL_SECONDS", 2 * SECONDS + 1)  # only the prompt check is in time
+    # Periodic polls come too late for the test's timeout, so the waiters have to notice the unrelated key without them.
+    monkeypatch.setattr("recipes.locks.contender.POLL_SECONDS", 2 * SECONDS + 1)
     lock = Lock(kv, "order", ttl=TTL)
 
     async def wait() -> None:

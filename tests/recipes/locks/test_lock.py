@@ -139,12 +139,14 @@ async def test_lock_is_reentrant_only_with_reentrant_true(kv: Client) -> None:
             assert inner is outer
         assert await queue(kv) == [outer.key]
         with pytest.raises(AcquireTimeoutError):
-            await asyncio.ensure_future(lock.acquire(timeout=0.1))  # another task
+            # The lock is reentrant only for its holder, so another task has to wait.
+            await asyncio.ensure_future(lock.acquire(timeout=0.1))
     plain = Lock(kv, NAME)
     async with plain:
         with pytest.raises(RuntimeError, match="reentrant=True"):
             await plain.acquire()
-    async with plain:  # one after the other is fine
+    # A lock that is not reentrant can be acquired again after its release.
+    async with plain:
         pass
     with pytest.raises(NotHeldError):
         await plain.release()
@@ -155,7 +157,7 @@ async def test_locks_whose_names_share_a_prefix_do_not_block_each_other(kv: Clie
         pass
 
 
-# outages
+# Tests of outages.
 
 
 async def test_lock_waiter_cancelled_during_an_outage_removes_its_key_afterwards(
@@ -173,7 +175,8 @@ async def test_lock_waiter_cancelled_during_an_outage_removes_its_key_afterwards
         waiter.cancel()
         await asyncio.wait({waiter}, timeout=SECONDS)
         assert waiter.cancelled()
-        assert len(await queue(observer)) == 2  # the key cannot be removed yet
+        # The waiter's key cannot be deleted while the store is unreachable.
+        assert len(await queue(observer)) == 2
         proxy.restore()
         await queue_length(observer, 1)
         assert await queue(observer) == [held.key]
@@ -214,11 +217,12 @@ async def test_lock_acquire_cancelled_with_unknown_outcome_leaves_no_key(
             await asyncio.wait({acquiring}, timeout=SECONDS)
         if not acquiring.cancelled():
             await lock.release()
-        await eventually(lambda: not kv._core.unfinished)  # a cancelled call does not wait long for its cleanup
+        # A cancelled call waits only briefly for its cleanup, which may continue in the background.
+        await eventually(lambda: not kv._core.unfinished)
         assert await queue(observer) == []
 
 
-# loss
+# Tests of losing a lock.
 
 
 async def test_lock_loss_cancels_the_body_and_raises_session_lost(kv: Client) -> None:
@@ -329,7 +333,8 @@ async def test_lock_waiter_acquires_despite_dropped_connections_and_compaction(k
 async def test_lock_waiter_notices_a_release_compacted_during_an_outage(
     endpoint: str, namespace: str, connect: Connect, more_happens: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # If the release is the last thing that happened, the watch resumes exactly there, and etcd 3.5.1 says nothing.
+    # If the release is the last write, the watch resumes exactly at the compacted revision. etcd 3.5.1 then reports
+    # neither the deletion nor an error, so only a poll finds the release.
     monkeypatch.setattr(contender, "POLL_SECONDS", 0.5)
     observer = await connect()
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
@@ -354,7 +359,7 @@ async def test_lock_guard_is_valid_in_a_txn_of_another_namespace(kv: Client) -> 
         assert await kv.txn(when=[held.guard()], then=[Put("k", "v")])
 
 
-# interop
+# Tests of sharing a lock with etcdctl.
 
 
 @pytest.mark.slow
@@ -377,7 +382,8 @@ async def test_lock_and_etcdctl_lock_wait_for_each_other(
         *(etcdctl, "--endpoints", endpoint, "lock", namespace + NAME), stdout=subprocess.PIPE
     )
     await queue_length(kv, 3)
-    theirs.terminate()  # etcdctl releases on SIGTERM
+    # etcdctl releases the lock on SIGTERM.
+    theirs.terminate()
     held = await asyncio.wait_for(waiting, SECONDS)
     assert (await queue(kv))[0] == held.key
     assert second.stdout is not None
@@ -386,7 +392,8 @@ async def test_lock_and_etcdctl_lock_wait_for_each_other(
     second.terminate()
     await theirs.wait()
     await second.wait()
-    for lease in in_use(await kv.leases()) - before:  # etcdctl leaves some to expire
+    # etcdctl does not revoke all of its leases.
+    for lease in in_use(await kv.leases()) - before:
         await revoke_unannounced(kv, lease)
     await queue_length(kv, 0)
 
@@ -424,7 +431,7 @@ async def test_lock_can_be_acquired_again_after_session_loss(kv: Client) -> None
     assert not await lock.release()
 
 
-# one object, several users
+# Tests of one lock object that several tasks share.
 
 
 async def test_tasks_can_share_a_lock_object(kv: Client) -> None:

@@ -51,7 +51,8 @@ async def test_paused_lock_holders_see_the_loss_and_their_guarded_writes_fail(en
     summary = await paused.campaign(endpoint, namespace, rounds=24, seed=1)
     summary.check()
     assert summary.rounds >= 24
-    assert summary.unguarded_stale >= summary.unguarded > 0  # the danger was real
+    # Writes without a guard did arrive stale, which shows that the test provokes the race.
+    assert summary.unguarded_stale >= summary.unguarded > 0
 
 
 async def test_mutual_exclusion_checker_identifies_the_holders_of_each_lock_kind() -> None:

@@ -112,7 +112,7 @@ async def test_undoing_an_acquire_releases_only_its_own_permit(harness: Harness,
     assert await harness.own_keys() == [permits[0].key, permits[2].key]
 
 
-# reentrancy
+# Tests of reentrant locks.
 
 
 async def test_only_the_outermost_release_frees_a_reentrant_lock(harness: Harness) -> None:
@@ -217,7 +217,7 @@ async def test_unshareable_object_is_in_use_from_the_start_of_an_acquire_until_i
     assert await lock.acquire(blocking)
 
 
-# forks
+# Tests of locks in a forked child.
 
 
 async def test_forked_child_neither_holds_nor_releases_the_lock_of_its_parent(harness: Harness) -> None:
@@ -247,7 +247,7 @@ async def test_lock_is_registered_for_forks(harness: Harness, monkeypatch: pytes
     assert [Lock(harness.kv, "x")] == registered
 
 
-# arguments and descriptions
+# Tests of arguments, and of how a lock describes itself.
 
 
 async def test_acquire_with_none_as_its_argument_waits(harness: Harness) -> None:

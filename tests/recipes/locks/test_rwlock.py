@@ -55,7 +55,8 @@ async def test_rwlock_readers_share_and_writers_exclude_in_fifo_order(kv: Client
     assert [item.text for item in await RWLock(kv, NAME).holders()] == ["r1", "r2"]
     assert [item.text for item in await RWLock(kv, NAME).waiters()] == ["w1", "r3", "r4", "w2"]
     await end("r2")
-    assert len(log) == 2  # the writer waits for both
+    # The writer still waits for the other reader.
+    assert len(log) == 2
     await end("r1")
     await entered(3)
     assert log[2:] == ["w1"]
@@ -108,4 +109,5 @@ async def test_nested_rwlock_acquire_raises_instead_of_deadlocking(kv: Client) -
             return held
 
     async with table.read_lock():
-        await asyncio.gather(read("a"), read("b"))  # other tasks may
+        # Other tasks may take the read lock while this task holds it.
+        await asyncio.gather(read("a"), read("b"))

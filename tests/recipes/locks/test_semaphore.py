@@ -40,7 +40,7 @@ async def test_semaphore_bounds_its_holders_and_admits_waiters_in_fifo_order(kv:
         tasks.append(asyncio.ensure_future(work(number, other)))
         await waiting(kv, number + 1)
     assert [item.text for item in await first.holders()][1] == "second"
-    # Released in another order than they were acquired: both give the next in line its turn.
+    # The permits are released out of order, and each release must still admit the next waiter.
     for number, released in enumerate([second, others[0], first, others[1], others[2], others[3]]):
         await released.release()
         await asyncio.wait_for(tasks[number], SECONDS)
@@ -108,7 +108,8 @@ async def test_semaphore_timeout_error_names_the_holders(kv: Client) -> None:
         for semaphore in held:
             await semaphore.acquire()
         reason = "in time"
-        while "in time" in reason:  # the holders are unknown if the timeout expires before the first response
+        # Repeat if the timeout expired before the first response, because the error then cannot name any holder.
+        while "in time" in reason:
             with pytest.raises(AcquireTimeoutError) as raised:
                 await Semaphore(kv, f"{count} permits", count).acquire(timeout=0.2)
             reason = str(raised.value)
@@ -120,7 +121,8 @@ async def test_semaphore_timeout_error_names_the_holders(kv: Client) -> None:
 async def test_permit_that_times_out_behind_a_mutex_names_its_holder(kv: Client) -> None:
     async with Lock(kv, NAME, owner="mutex"):
         reason = "in time"
-        while "in time" in reason:  # the timeout expired before the first response
+        # Repeat if the timeout expired before the first response, because the error then cannot name any holder.
+        while "in time" in reason:
             with pytest.raises(AcquireTimeoutError) as raised:
                 await DeclaredSemaphore(kv, NAME, 3).acquire(timeout=0.2)
             reason = str(raised.value)

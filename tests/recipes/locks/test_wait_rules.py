@@ -54,8 +54,10 @@ async def test_lock_release_cost_is_independent_of_the_number_of_waiters(
         requests = events = 0
         all_wait.set()
         await asyncio.gather(*tasks)
-    assert order == sorted(order) or kind == "semaphore2"  # two at a time may overtake each other on the way back
-    # Each leaves with one request, and one looks whether its turn has come; a semaphore's first in line also tells the
-    # next. If all looked, it would be more than a thousand. Behind the proxy each watch begins with a look, too.
+    # With two permits, two contenders can acquire together, and their responses may arrive in either order.
+    assert order == sorted(order) or kind == "semaphore2"
+    # Each release takes one request, and wakes one waiter, which reads the queue. The first waiter of a semaphore also
+    # notifies the next. If each release woke all waiters, there would be over a thousand requests. Behind the gRPC
+    # proxy, each watch adds a read.
     assert requests <= (7 if THROUGH_PROXY else 5) * CONTENDERS
     assert events <= 4 * CONTENDERS

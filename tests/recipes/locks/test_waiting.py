@@ -33,7 +33,7 @@ def key_watch(harness: Harness, key: str, *, puts: bool = False) -> WatchSpec:
     return WatchSpec(harness.kv.namespace + key.encode(), puts=puts)
 
 
-# watching a predecessor
+# Tests of waiters that watch their predecessor.
 
 
 async def test_waiter_watches_its_predecessor_from_the_revision_after_its_read(harness: Harness) -> None:
@@ -138,7 +138,8 @@ async def test_waiter_watches_its_own_key_only_while_it_does_not_count(harness: 
     await harness.data("x/permits")
     with harness.crowd("x/permits"):
         task = await harness.waiting(semaphore.acquire())
-        assert WAITER_WATCH not in harness.timers  # The countdown's watch covers its key.
+        # The waiter needs no timer to start watching its own key, because the watch that counts deletions covers it.
+        assert WAITER_WATCH not in harness.timers
         harness.poll()
         assert await harness.is_waiting(task)
         assert harness.timers[0] == WAITER_WATCH
@@ -166,7 +167,7 @@ async def test_writer_does_not_count_deletions_in_a_crowded_queue(harness: Harne
         assert harness.watched == [key_watch(harness, reader)]
 
 
-# counting deletions
+# Tests of waiters that count deletions to know their turn.
 
 
 @pytest.mark.parametrize("cause", ["poll", "compaction"])
@@ -192,7 +193,8 @@ async def test_poll_that_finds_a_missed_deletion_makes_the_other_waiters_read_th
     assert await harness.is_waiting(tasks[0])
     assert harness.requests == ["read queue"]
     await harness.delete(*holders)
-    while not tasks[0].done():  # The first check may only note the state of the first waiter.
+    # Poll repeatedly, because the first poll may only record the state of the first waiter.
+    while not tasks[0].done():
         harness.poll()
         await harness.is_waiting(tasks[0])
     assert not await harness.is_waiting(tasks[1])
@@ -249,7 +251,7 @@ async def test_waiter_behind_data_ignores_the_contenders_that_joined_later(harne
     await result(task)
 
 
-# far back in a semaphore's queue
+# Tests of waiters that are far back in a semaphore's queue.
 
 
 async def test_distant_waiter_sleeps_until_the_contender_one_stride_ahead_acquires(harness: Harness) -> None:
@@ -279,7 +281,8 @@ async def test_distant_waiter_never_watches_a_data_key(harness: Harness) -> None
     await harness.data("x/permits")
     await harness.competitor("x/permits")
     with ExitStack() as crowd:
-        crowd.enter_context(harness.crowd("x/permits"))  # It joins without a check for data keys.
+        # With many waiters on its client, the contender joins the queue without checking for data keys.
+        crowd.enter_context(harness.crowd("x/permits"))
         harness.script(after(disperse))
         await harness.waiting(semaphore.acquire())
     assert harness.watched == [key_watch(harness, keys[-1], puts=True)]

@@ -35,7 +35,8 @@ def namespace():
 
 
 def publisher(svc):
-    from recipes.integrations.django.outbox import Outbox  # Its models need the settings.
+    # The import is local because the module defines Django models, which need the settings to be configured.
+    from recipes.integrations.django.outbox import Outbox
 
     outbox = Outbox(svc)
 

@@ -27,7 +27,7 @@ class DeadlinePassed(BaseException):
 
 
 ERRORS: dict[str, Callable[[], BaseException]] = {
-    "KeyError": KeyError,  # the control
+    "KeyError": KeyError,  # This ordinary exception is the baseline for the others.
     "StopIteration": StopIteration,
     "StopAsyncIteration": StopAsyncIteration,
     "CancelledError": asyncio.CancelledError,

@@ -120,5 +120,6 @@ class Form(AsyncExitStack):
 def _without_stop_iteration(call: Call) -> Any:
     try:
         return call()
-    except StopIteration as error:  # A future cannot hold it.
+    except StopIteration as error:
+        # asyncio does not allow StopIteration as the exception of a future.
         raise RuntimeError("the call raised StopIteration") from error

@@ -30,7 +30,8 @@ async def test_version_is_rejected_and_the_next_one_applies(form, faults, other,
     for count, _ in enumerate(faults, 1):
         refused = config.refused
         await store(other, BAD)
-        if faults.is_for_caller:  # A timeout, for example, does not show that the version is invalid.
+        # An error such as a timeout does not show that the version is invalid, so the reload is retried.
+        if faults.is_for_caller:
             await faults.logged("the reload is retried")
             faults.is_armed = False
             await eventually(lambda: config.current.number == BAD)

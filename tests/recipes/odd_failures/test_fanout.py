@@ -83,7 +83,7 @@ async def test_callback_of_a_threaded_socketio_server(faults, node, namespace, o
     try:
         await check_callbacks(manager, faults, other, caplog)
     finally:
-        # The listener restarts after this callback, and returns because there is nothing to listen to.
+        # End the listener thread. The callback's exit makes it call _listen() again, which now returns no messages.
         monkeypatch.setattr(manager, "_listen", tuple)
         await Topic(other, "socketio").publish(acknowledgement(manager, sys.exit))
         await eventually(lambda: not listener.is_alive())

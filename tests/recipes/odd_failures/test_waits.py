@@ -60,7 +60,8 @@ async def test_on_gap_does_not_end_the_iteration_silently(form, faults, other):
     for _ in faults:
         async with form.opened(form.api.Topic(form.kv, "items").subscribe(after=offsets[0])) as subscriber:
             messages = subscriber.messages(on_gap=on_gap)
-            if form.is_blocking:  # There, on_gap is called like a listener.
+            # The blocking API calls on_gap like a listener, so its error is logged instead of raised.
+            if form.is_blocking:
                 assert (await form.call(partial(next, messages))).text == "c"
                 await faults.logged("<lambda> failed")
             else:

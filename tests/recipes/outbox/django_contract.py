@@ -53,7 +53,8 @@ def database() -> dict[str, object]:
 
         pymysql.install_as_MySQLdb()
     engine = "django.db.backends.mysql" if kind == "mariadb" else "django.db.backends.postgresql"
-    options = {"isolation_level": "read uncommitted"} if kind == "mariadb" else {}  # the relay must not use it
+    # The relay must not inherit this isolation level, with which it would see uncommitted rows.
+    options = {"isolation_level": "read uncommitted"} if kind == "mariadb" else {}
     address = {"NAME": url.database, "USER": url.username, "HOST": url.host, "PORT": url.port}
     return {"ENGINE": engine, "OPTIONS": options, **address}
 
@@ -242,7 +243,8 @@ def test_job_that_is_nacked_in_its_transaction_takes_effect_once(svc, options, l
         cursor.execute("CREATE TABLE refunds (attempt INTEGER)")
 
     def refund(job: Job, cursor) -> None:
-        if job.tries == 1:  # The savepoint's write is undone, so only the claim has to go.
+        # The first attempt rolls its write back to a savepoint, so its nack has only the inbox claim to undo.
+        if job.tries == 1:
             with suppress(KeyError), transaction.atomic():
                 cursor.execute("INSERT INTO refunds VALUES (1)")
                 raise KeyError
@@ -414,7 +416,8 @@ def test_reads_of_the_relay_call_a_volatile_function_and_have_no_side_effects(ho
         pytest.skip("only PostgreSQL has rules and statement-level triggers")
     tables = OutboxTables("default")
     with transaction.atomic(), connection.cursor() as cursor, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(connection, "commit", lambda: None)  # The hook must not outlive this test.
+        # Disable commits, so that the rule or trigger is rolled back at the end of this test.
+        patch.setattr(connection, "commit", lambda: None)
         cursor.execute(hook.format(table="kvserver_outbox"))
         with CaptureQueriesContext(connection) as queries:
             assert (tables.sizes(5, [], []), tables.rows([1]), tables.count(None)) == ([], [], 0)
@@ -453,7 +456,8 @@ def test_stop_closes_the_connection_of_the_relay(svc, monkeypatch):
         used.append(connections["default"])
         return count(tables, limit)
 
-    monkeypatch.setattr(OutboxTables, "count", count_and_note)  # The stop counts the rows that are left.
+    # The service calls count() when it stops, to report the rows that are left.
+    monkeypatch.setattr(OutboxTables, "count", count_and_note)
     Outbox(svc)
     with svc:
         pass

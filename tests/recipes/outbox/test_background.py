@@ -35,7 +35,8 @@ class Work:
                 notified.clear()
                 self.notifications += 1
         finally:
-            await asyncio.sleep(0)  # The clean-up of real work waits too.
+            # Yield to the event loop, as the cleanup of real background work does.
+            await asyncio.sleep(0)
             self.loops.remove(loop)
 
 

@@ -39,7 +39,8 @@ def test_stop_relays_and_leaves_a_disposed_pool_empty(shop):
     first_pool = shop.engine.pool
     shop.engine.dispose()
     shop.svc.stop()
-    first_pool.dispose()  # A connection that the relay was using has returned to this pool.
+    # Dispose of the old pool again, because the relay may have returned a connection to it.
+    first_pool.dispose()
     assert (shop.engine.pool.checkedin(), shop.stored()) == (0, ["x"])
 
 
@@ -69,7 +70,8 @@ def test_in_memory_database_survives_a_failure_and_a_stop(open_shop):
     url = f"sqlite:///file:{secrets.token_hex(8)}?mode=memory&cache=shared&uri=true&check_same_thread=false"
     shop = open_shop(create_engine(url, poolclass=QueuePool, pool_size=1, max_overflow=0), creates_tables=False)
     shop.svc.start()
-    shop.problem("outbox_relay_failing")  # So the relay has opened the only connection.
+    # The relay fails on the missing table, which shows that it has opened the pool's only connection.
+    shop.problem("outbox_relay_failing")
     shop.metadata.create_all(shop.engine)
     with pytest.raises(ConnectionError), shop.failing():
         shop.outbox._writer._tables.oldest()

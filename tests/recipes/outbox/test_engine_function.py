@@ -80,7 +80,8 @@ def test_running_relay_campaigns_for_a_new_database_and_warns(new_engine, svc, m
     current.set(new_engine("first"))
     with svc:
         for name in ("first", "second"):
-            current.set(new_engine(name))  # The first is another engine for the same database.
+            # In the first round, this is a new engine for the same database, which must cause no warning.
+            current.set(new_engine(name))
             publish(outbox, current.get(), name)
             until(lambda name=name: name in stored(svc))
             keys = [item.key for item in svc.client.range("", prefix=True)]
@@ -224,7 +225,8 @@ def test_flask_sqlalchemy_factory_runs_twice(kv_service, tmp_path, workers):  # 
         apps.append(app)
         with app.app_context():
             db.create_all()
-        with svc:  # Only the request has an application context.
+        # The service starts outside Flask's application context, which only the request has.
+        with svc:
             assert app.test_client().post(f"/orders/{number}").text == "ordered"
             harness.run_until_idle()
         with app.app_context():

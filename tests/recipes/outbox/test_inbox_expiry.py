@@ -49,7 +49,8 @@ def test_only_a_process_that_has_claimed_deletes_expired_claims_in_batches(open_
     shop = open_shop(sqlite_url, workers=False)
     shop.svc.start()
     shop.execute("INSERT INTO recipes_inbox VALUES ('a', 1), ('b', 2), ('c', 3), ('d', 4), ('e', 5)")
-    assert shop.svc.client.get("any key") is None  # Meanwhile the service's loop has started the inbox's work.
+    # This round trip gives the service's loop time to start the inbox's background work.
+    assert shop.svc.client.get("any key") is None
     assert not clock.has_new_timer
     claim(shop)
     assert clock.next_timer().seconds == INTERVAL
@@ -75,11 +76,12 @@ def test_claim_stays_for_as_long_as_its_dead_letter(open_shop, url, clock, monke
         return is_new
 
     assert handle(producer)
-    clock.next_timer()  # The time for its own deletion never comes.
+    # Take the producer's cleanup timer and never fire it, so that only the worker below deletes claims.
+    clock.next_timer()
     if kind == "renamed job":
         queue.cancel(queue.put("y", id="a"))
 
-    # This process declares the handlers, but has claimed only for another one.
+    # This process declares the item's handlers, but has used the inbox only for a different handler.
     worker = open_shop(url, workers=False)
     worker.svc.task(name="refunds")(lambda: None)
     worker.svc.subscribe("orders", group="billing")(lambda text: None)

@@ -153,7 +153,8 @@ def test_role_decides_which_keys_a_name_with_a_schema_has(
 ):
     svc = name_schema(sqlite_url, "main", endpoints=cluster.endpoint, namespace="")
     if not is_granted_again:
-        svc._runtime.uses.clear()  # 0.8.0 granted only what the declaration of the relay names.
+        # Simulate an older role, which has only the permissions that the relay's declaration names.
+        svc._runtime.uses.clear()
     monkeypatch.setattr("recipes.ctl.sidecar.inspected_service.load_service", lambda *_, **__: svc)
     user = f"billing-{is_granted_again}"
     cluster.run(f"role grant-service {user} billing:svc --publish events")

@@ -89,7 +89,8 @@ def disconnect_store(monkeypatch) -> None:
 def test_idle_process_leaves_the_database_alone_while_the_store_has_a_relay(web, clock):
     with elect_other_relay(web):
         statements = web.record_statements()
-        assert times_of(statements, clock, 130) == [10, 60]  # The second reads only the table's identity.
+        # The statement at 60 seconds reads only the table's identity, and not its rows.
+        assert times_of(statements, clock, 130) == [10, 60]
         assert not any("FROM recipes_outbox " in statement for statement in statements)
     assert times_of(statements, clock, 120) == [180, 240]
 
@@ -158,7 +159,8 @@ def test_backlog_is_a_problem_only_while_its_first_row_stays_for_20_seconds(web,
 def test_problem_names_the_relay_that_is_stalled_or_the_store_that_is_unreachable(web, clock, monkeypatch):
     web.keys()
     web.publish("x")
-    web.execute("DELETE FROM recipes_outbox_id")  # The relay belongs to the table's new identity.
+    # Deleting the identity gives the table a new one, under which the other relay is elected below.
+    web.execute("DELETE FROM recipes_outbox_id")
     with elect_other_relay(web):
         assert problems_at_each_check(web, clock, 3)[-1] == NOT_RELAYED
         assert "worker-7" in web.problem("outbox_not_relayed").cause
@@ -171,7 +173,8 @@ def test_gauges_have_a_bounded_count_and_an_age_that_is_never_negative(web, cloc
     monkeypatch.setattr(monitor, "COUNTED_ROWS_MAX", 2)
     monkeypatch.setattr(monitor, "now_ms", lambda: 9000)
     web.publish(*"123")
-    for created_ms, age in [(1500, 7.5), (9001, 0)]:  # The writer's clock may be ahead.
+    # The second row is from the future, because the writer's clock may be ahead.
+    for created_ms, age in [(1500, 7.5), (9001, 0)]:
         web.execute(f"UPDATE recipes_outbox SET created_ms = {created_ms} WHERE seq = 1")
         clock.tick()
         assert gauges() == {"backlog": 2, "age": age}
@@ -199,12 +202,14 @@ def test_relay_measures_after_it_has_found_rows_and_counts_all_of_them(shop, clo
     polls = ManualClock(monkeypatch, relay, held_rows)
     shop.svc.start()
     polls.next_timer()
-    polls.next_timer()  # The start of its watch causes a second read.
+    # The relay reads the table a second time when its watch has started.
+    polls.next_timer()
     clock.next_timer()
     clock.tick()
     statements = shop.record_statements()
     polls.tick()
-    assert times_of(statements, clock, 120) == [60]  # It reads only the table's identity.
+    # The only statement reads the table's identity, and not its rows.
+    assert times_of(statements, clock, 120) == [60]
 
     shop.publish_without_wakeup("x")
     polls.tick()
@@ -250,7 +255,8 @@ def test_unstarted_process_has_one_problem_record_while_it_has_the_problem(open_
     shop.execute("DELETE FROM recipes_outbox WHERE seq = 1")
     assert records_at_each_check() == [0, 0, 1, 1]
 
-    shop.svc.start()  # A started service has a record of its own.
+    # A started service reports problems in its own record, so the outbox opens no separate one.
+    shop.svc.start()
     clock.next_timer()
     assert records_at_each_check() == [0, 0, 0, 0]
     assert shop.problems() == NOT_RELAYED

@@ -58,7 +58,8 @@ def warnings_with(caplog, words: str) -> list[str]:
 
 
 def test_other_store_takes_nothing_during_a_deploy(open_shop, url, other_node, monkeypatch):
-    Clock().control(monkeypatch, monitor)  # Otherwise a slow election would be reported as a problem.
+    # Freeze the monitor's clock, so that a slow election is not reported as a problem.
+    Clock().control(monkeypatch, monitor)
     production, laptop = open_shop(url), open_shop(url, endpoints=other_node.endpoint)
     serve_once(production)
     production.publish("second")
@@ -69,7 +70,8 @@ def test_other_store_takes_nothing_during_a_deploy(open_shop, url, other_node, m
     successor = open_shop(url)
     successor.svc.start()
     assert (successor.drained(), successor.problems()) == (["first", "second"], [])
-    assert len({random_id for _, random_id in id_rows(production)}) == 1  # 0.8.0 reads any row.
+    # All identity rows must have the same id, because release 0.8.0 reads an arbitrary one of them.
+    assert len({random_id for _, random_id in id_rows(production)}) == 1
 
 
 @pytest.mark.parametrize("seconds", [4000, -4000], ids=["old", "clock was set back"])

@@ -23,7 +23,8 @@ def make_serializable(engine: Engine, *, with_begin_listener: bool = False) -> N
 
     @event.listens_for(engine, "connect")
     def configure(driver, _) -> None:
-        if engine.dialect.driver == "asyncpg":  # Its adapter may name a level in each BEGIN.
+        # SQLAlchemy's asyncpg adapter may name a level in each BEGIN, which would override a session setting.
+        if engine.dialect.driver == "asyncpg":
             driver.set_isolation_level("serializable")
             return
         scope = "SESSION CHARACTERISTICS AS" if engine.dialect.name == "postgresql" else "SESSION"

@@ -77,7 +77,8 @@ def test_next_relay_does_not_repeat_a_batch_that_was_stored_but_not_retired(open
         with pytest.raises(Exception, match="ZeroDivisionError"):
             run(shop.transfer().step())
     assert (shop.stored(), shop.rows()) == (["1", "2"], 2)
-    Topic(shop.svc.client, "events").trim(keep=0)  # the messages no longer prove that they were published
+    # Delete the messages, so that the relay cannot tell from the topic that the rows were already published.
+    Topic(shop.svc.client, "events").trim(keep=0)
     shop.publish("3")
     shop.svc.start()
     assert shop.drained() == ["3"]
@@ -105,7 +106,8 @@ def test_batch_with_a_lost_response_is_stored_once(open_shop, sqlite_url, monkey
         patch.setattr(AsyncClient, "txn", lose_response)
         with pytest.raises(OutcomeUnknownError):
             run(moving.step())
-    assert bool(task.cancel(job_id)) == was_applied  # as if a worker had finished it
+    # Remove the job if it was enqueued, as if a worker had finished it.
+    assert bool(task.cancel(job_id)) == was_applied
     run(moving.step())
     assert bool(task.cancel(job_id)) != was_applied
     assert not run(delayed[0]())
@@ -177,7 +179,8 @@ def test_commit_wakes_a_relay_that_no_longer_polls(open_shop, sqlite_url, monkey
     for count in (1, 2, 3):
         with writer.engine.connect() as connection:
             writer.outbox.publish(connection, "events", "x")
-            connection.connection.commit()  # without polls, the wake-up must not be faster than the commit
+            # Commit through the driver first. Polling is off, so a wake-up that came before the commit would be lost.
+            connection.connection.commit()
             connection.commit()
         assert len(shop.drained()) == count
 

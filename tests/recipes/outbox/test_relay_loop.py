@@ -152,7 +152,8 @@ def test_watch_is_reopened_and_the_commits_before_its_start_are_read(shop, clock
     ids=["unreachable", "full"],
 )
 def test_store_failure_is_retried_and_is_a_problem_once_it_lasts(leader, clock, error, remedy):
-    for value in "12":  # The second outage starts with a new backoff and a new grace period.
+    # Cause two outages, to check that the second starts with a new backoff and a new grace period.
+    for value in "12":
         leader.publish_without_wakeup(value)
         with rejecting_batches(error):
             assert clock.tick(1)[:2] == FIRST_BACKOFF

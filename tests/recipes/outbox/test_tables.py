@@ -67,7 +67,8 @@ async def test_timeout_interrupts_an_async_driver_and_drops_its_error(monkeypatc
         await driver.database.call(int)
     await eventually(lambda: driver.was_interrupted)
     await asyncio.sleep(0)
-    gc.collect(1)  # asyncio reports an error that was never retrieved when it frees the task.
+    # asyncio reports an exception that was never retrieved only when the task is garbage-collected.
+    gc.collect(1)
     assert unhandled == []
 
 

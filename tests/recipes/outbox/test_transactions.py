@@ -224,7 +224,8 @@ def calls_for_one_event(shop: Shop, objects: int, moment: str) -> int:
 
 @pytest.mark.parametrize("moment", ["later", "before_flush", "after_flush"])
 def test_cost_of_an_event_does_not_grow_with_the_changed_objects(shop, moment):
-    gc.disable()  # A collection would run finalizers, whose calls would be counted.
+    # A garbage collection would run finalizers, whose calls would be counted.
+    gc.disable()
     try:
         assert calls_for_one_event(shop, 300, moment) < 1.1 * calls_for_one_event(shop, 30, moment)
     finally:
@@ -267,7 +268,8 @@ def test_table_without_transactions_is_warned_of_with_the_fix(open_shop, mariadb
 def test_released_savepoints_commit_only_with_their_transaction(open_shop, url, commits):
     shop = open_shop(url)
     with shop.engine.connect() as connection:
-        for _ in range(2):  # The connection's second transaction needs the same care.
+        # Run twice, because the connection's second transaction must behave like its first.
+        for _ in range(2):
             with connection.begin_nested(), connection.begin_nested():
                 shop.outbox.publish(connection, "events", "first write")
             with suppress(KeyError), connection.begin_nested():
@@ -395,7 +397,8 @@ def test_payload_has_the_values_that_the_flush_assigns(shop):
 
     def ship(order) -> None: ...
 
-    ship.__annotations__["order"] = order_class  # A postponed annotation cannot name a local class.
+    # The annotation is set by hand, because a string annotation cannot refer to a local class.
+    ship.__annotations__["order"] = order_class
     ship = shop.svc.task(ship)
 
     with shop.begin() as session:

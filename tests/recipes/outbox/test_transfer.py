@@ -130,7 +130,8 @@ def test_running_relay_sends_one_txn_for_a_batch_and_one_query_for_an_empty_tabl
         _intercept.reset(token)
         return sum(isinstance(error, ClientError) for error in errors)
 
-    shop.svc.topic("events", keep_messages=100_000)  # Its limit is checked at the first publish, and then rarely.
+    # The topic's limit is checked at the first publish and rarely afterwards, so one message is relayed in advance.
+    shop.svc.topic("events", keep_messages=100_000)
     shop.publish_without_wakeup("1")
     run(relay.step())
     shop.publish_without_wakeup("2")

@@ -69,7 +69,8 @@ def test_writer_sends_wakeups_only_once_a_relay_has_run(shop, clock, wakeups, mo
     checks.next_timer()
     run(run_ready_tasks())
     assert wakeups == []
-    checks.tick()  # The monitor gives the table its identity, as a relay would.
+    # The monitor's check creates the table's identity, which the wake-up key is derived from.
+    checks.tick()
     shop.publish("2")
     clock.next_timer()
     assert wakeups == [shop.keys().wake]
@@ -87,16 +88,19 @@ def test_forked_child_wakes_the_relay_of_its_parent(shop, clock, monkeypatch):
     polls = ManualClock(monkeypatch, relay)
     shop.svc.start()
     polls.next_timer()
-    polls.next_timer()  # The start of its watch causes a second read.
+    # The relay reads the table a second time when its watch has started.
+    polls.next_timer()
 
     def commit() -> None:
         assert not shop.relay.is_leading
         assert not shop.outbox._writer._core._background._running
         shop.publish_without_wakeup("x")
-        shop.outbox._writer._core.on_commit()  # Without polls, the wake-up must not be faster than the commit.
+        # Send the wake-up only after the commit, because without polling an earlier one would be lost.
+        shop.outbox._writer._core.on_commit()
         clock.next_timer()
 
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # This process has threads.
+    # Python warns about forking a process that has threads.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         in_child(commit)
     polls.next_timer()
     assert shop.stored() == ["x"]

@@ -159,14 +159,15 @@ class Application:
             concurrency=1 if row.has("slots") else None,
         )
         self.database = DATABASES[row["inbox"]](self.svc, directory / "shop.db")
-        self.svc.topic(NAME, shards=1)  # Otherwise the first batch could have only some of its messages.
+        # Use one shard, so that the first batch contains all messages.
+        self.svc.topic(NAME, shards=1)
         if row.has("around"):
             self.svc.around(self._async_hook if row["around"] == "async" else self._plain_hook)
         decorator = self._decorator()
         for models in ("Placed", "Paid") if row["declaration"] == "match" else ("Placed | Paid",):
             self.task = self._declare(decorator, self._function(models))
 
-    # declaring
+    # Declaring the handler.
 
     def _decorator(self) -> Callable[[Any], Any]:
         name, options = DECLARATIONS[self.row["declaration"]]
@@ -244,7 +245,7 @@ class Application:
         finally:
             _is_in_hook.reset(token)
 
-    # handling
+    # Handling items.
 
     async def _handle(self, payload: Any = None, context: Any = None) -> None:
         items = self._items(payload, context)
@@ -315,7 +316,8 @@ class Application:
             return
         self.resume.wait()
         if self.row.leaves_thread and self.row["declaration"] in DEBOUNCED:
-            raise PlannedError  # A debounced task does not promise to order an abandoned thread's writes.
+            # Fail before writing, because a debounced task does not promise any order for an abandoned thread's writes.
+            raise PlannedError
 
     async def _settle(self, first: Item, items: list[Item]) -> list[Item]:
         ending = self.row["ending"]
@@ -328,10 +330,11 @@ class Application:
         if ending == "ack":
             return items
         if ending != "reject" and self.row.has("key"):
-            return []  # The batch's later messages with this key are delivered again too.
+            # The batch's later messages have the same key, so they are delivered again too.
+            return []
         return [item for item in items if item is not first]
 
-    # running
+    # Running the service.
 
     async def call(self, method: Callable[..., Any], *args: object, **kwargs: object) -> Any:
         """Call a method of the service or of its task from an event loop."""

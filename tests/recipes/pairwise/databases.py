@@ -129,7 +129,7 @@ class DjangoDatabase(Database):
     async def transaction(self) -> AsyncIterator[Transaction]:
         from django.db import connection, transaction
 
-        # A thread that kept its connection would use the previous row's file.
+        # Close the connection, or the thread would keep using the database file of the previous test case.
         with closing(connection), transaction.atomic(), connection.cursor() as cursor:
             yield Transaction(_awaitable(self._inbox.claim), _awaitable(cursor.execute))
 

@@ -84,12 +84,14 @@ def fate_of(row: Row) -> Fate:
         return Fate.RETRIED
     if declaration == "cron":
         return Fate.RETRIED if row.has("retry") else Fate.DROPPED
-    if declaration == "broadcast":  # A service that is started again continues where it was.
+    # A broadcast handler that a drain interrupted gets the message again when the service restarts.
+    if declaration == "broadcast":
         return Fate.RETRIED if ending == "drain" else Fate.DROPPED
     if declaration in GROUPS and ending == "crash":  # A message whose process died is always redelivered.
         return Fate.RETRIED
     if ending == "timeout" and declaration == "batch":
-        return Fate.RETRIED  # A batch is split without using an attempt.
+        # A batch that times out is split and retried, which does not use up an attempt.
+        return Fate.RETRIED
     is_unlisted = ending in ("raise", "timeout") and row["retry_on"] == "unlisted"
     return Fate.DEAD if is_unlisted or row["max_tries"] == "1" else Fate.RETRIED
 
@@ -174,7 +176,8 @@ def _check_order(row: Row, outcome: Outcome) -> None:
 def _check_attempts(row: Row, outcome: Outcome) -> None:
     """Item 1 gets a second attempt only if it is retried, and the other items get one each."""
     calls = [call["items"] for call in outcome.events("begin")]
-    if row["declaration"] == "batch" and row["ending"] == "raise":  # Only a failure on its own uses an attempt.
+    # A failed batch is split without using up an attempt, so count from the first call that has item 1 alone.
+    if row["declaration"] == "batch" and row["ending"] == "raise":
         calls = calls[calls.index([1]) :]
     attempts = Counter(item for items in calls for item in items)
     allowed = {2} if fate_of(row) is Fate.RETRIED else {1}

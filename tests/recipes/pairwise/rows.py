@@ -107,7 +107,8 @@ def _extend(rows: list[Row], forbidden: Sequence[Pattern]) -> list[Row]:
             return False
         return len(chosen) == len(AXES) or None
 
-    # With one constraint for each pattern, covertable takes minutes, and does not see what a chain of them excludes.
+    # All patterns are checked in one constraint. With a separate constraint for each, covertable takes minutes, and
+    # misses the combinations that only several patterns together exclude.
     generated = covertable.make(
         {axis: list(values) for axis, values in AXES.items()},
         constraints=[{"operator": "fn", "requires": [], "evaluate": is_allowed}],

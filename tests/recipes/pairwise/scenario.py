@@ -147,7 +147,8 @@ class Scenario:
         if is_interrupted:
             await self._app.start()
 
-        # A timed-out thread returns as late as it can: when all else is done, or the service says that it waits for it.
+        # Let a timed-out thread return as late as possible: when all other work is done, or when the service reports
+        # that it is waiting for that thread.
         if row.leaves_thread and not self._app.resume.is_set():
             await self._until(self._is_settled, self._waits_for_thread)
             self._app.resume.set()
@@ -190,7 +191,8 @@ class Scenario:
         app = self._app
         payloads = [payload_of(self._row, item) for item in items]
         key = "teapot" if self._row.has("key") else None
-        if self._row["declaration"] == "batch":  # One transaction, so that a running member gets them in one batch.
+        # Publish in one transaction, so that a running member gets all messages in one batch.
+        if self._row["declaration"] == "batch":
             await Topic(self._kv, NAME).publish_many([to_payload(payload) for payload in payloads], key=key)
             return
         debounce = "teapot" if self._row["declaration"] in DEBOUNCED else None
@@ -200,7 +202,7 @@ class Scenario:
             else:
                 await app.call(app.svc.publish, NAME, payload, key=key)
 
-    # waiting
+    # Waiting for the handler and the store.
 
     async def _until(self, *conditions: Callable[[], object]) -> None:
         """Wait until any of the conditions holds. An unexpected error ends the wait, which could be endless."""
@@ -239,7 +241,8 @@ class Scenario:
 
     async def _is_settled(self) -> bool:
         """Return whether the store has no more work for the handler, nor for ``on_dead_letter``."""
-        if not self._have_later_items_ended():  # This needs no request, and is all that shows a broadcast's end.
+        # This check comes first because it needs no request. For a broadcast, it is the only sign of completion.
+        if not self._have_later_items_ended():
             return False
         if self._row["declaration"] in GROUPS and not await self._has_group_committed():
             return False
@@ -257,7 +260,7 @@ class Scenario:
         progress = ShardProgress.decode(record.value)
         return not progress.left and progress.offset >= (await Topic(self._kv, NAME).messages())[-1].offset
 
-    # afterwards
+    # Collecting the outcome after the run.
 
     async def outcome(self) -> oracle.Outcome:
         """Read what happened."""
@@ -282,7 +285,8 @@ class Scenario:
         async def held_keys() -> list[str]:
             return [key for key in await self._leased_keys() if "dead" not in key and queue_keys.TRIES not in key]
 
-        async def is_released() -> bool:  # An abandoned thread releases its lock after its call has ended.
+        async def is_released() -> bool:
+            # This is polled, because an abandoned thread releases its lock only after its call has ended.
             return not await held_keys()
 
         try:

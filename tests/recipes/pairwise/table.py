@@ -29,7 +29,8 @@ class Callback:
 DECLARATIONS: dict[str, tuple[str, dict[str, Any]]] = {
     "task": ("task", {}),
     "debounced_running": ("task", {}),  # The second call is enqueued while the first one runs.
-    "debounced_waiting": ("task", {"retry_delay": 600}),  # It is enqueued after the first attempt has ended.
+    # Here the second call is enqueued after the first attempt has failed, while its retry is waiting.
+    "debounced_waiting": ("task", {"retry_delay": 600}),
     "subscription": ("subscribe", {}),
     "match": ("subscribe", {"match": "kind"}),
     "batch": ("subscribe", {"batch": 3}),

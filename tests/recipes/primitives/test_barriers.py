@@ -43,7 +43,7 @@ async def members(kv: Client, name: str, count: int) -> None:
             await events.next()
 
 
-# Barrier
+# Tests of Barrier.
 
 
 async def test_barrier_blocks_waiters_until_released(kv: Client, connect: Connect) -> None:
@@ -75,7 +75,8 @@ async def test_barrier_releases_its_waiters_when_the_session_holding_it_ends(kv:
 async def test_barrier_waiter_notices_a_release_compacted_during_an_outage(
     endpoint: str, namespace: str, connect: Connect, more_happens: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wait_until, "POLL_SECONDS", 0.5)  # see the same test of the lock
+    # If the release is the last write before the compaction, etcd 3.5.1 reports nothing, so only a poll finds it.
+    monkeypatch.setattr(wait_until, "POLL_SECONDS", 0.5)
     observer = await connect()
     barrier = Barrier(observer, "maintenance")
     await barrier.hold()
@@ -91,7 +92,7 @@ async def test_barrier_waiter_notices_a_release_compacted_during_an_outage(
         await waiter
 
 
-# CountDownLatch
+# Tests of CountDownLatch.
 
 
 async def test_a_latch_opens_when_all_have_counted_down(kv: Client, connect: Connect) -> None:
@@ -127,7 +128,7 @@ async def test_latch_rejects_a_conflicting_count(kv: Client) -> None:
         CountDownLatch(kv, "loaded", 0)
 
 
-# DoubleBarrier
+# Tests of DoubleBarrier.
 
 
 async def test_double_barrier_members_enter_and_leave_together(kv: Client, connect: Connect) -> None:
@@ -178,7 +179,8 @@ async def test_double_barrier_is_reusable_across_rounds(kv: Client, connect: Con
         await asyncio.gather(*[work(await connect()) for _ in range(3)])
     assert rounds[0] == [number for number in range(6) for _ in range(3)]
     assert rounds[1] == rounds[0]
-    assert len(await kv.range("run/groups/", prefix=True)) <= 2  # what is over is tidied up
+    # The keys of finished rounds have been deleted.
+    assert len(await kv.range("run/groups/", prefix=True)) <= 2
 
 
 async def test_overlapping_double_barrier_groups_do_not_wait_for_each_other(kv: Client, connect: Connect) -> None:

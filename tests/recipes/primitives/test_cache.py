@@ -45,7 +45,8 @@ async def test_cache_mirrors_a_prefix_as_an_up_to_date_mapping(kv: Client) -> No
         assert cache.stale_seconds == 0
         with pytest.raises(TimeoutError):
             await cache.wait_for(lambda _: False, timeout=0.01)
-    assert len(cache) == 1  # stays readable
+    # A closed cache can still be read.
+    assert len(cache) == 1
     with pytest.raises(StopAsyncIteration):
         await changes.next()
 
@@ -131,7 +132,8 @@ async def test_garbage_collected_cache_reader_is_unsubscribed(kv: Client) -> Non
 async def test_a_cache_is_stale_if_the_outage_begins_before_its_watch_starts(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=30) as kv:
         cache = Cache(kv, "app")
-        await cache._mirror.start()  # returns before the watch request is sent
+        # start() returns before the watch request is sent, so the cut comes first.
+        await cache._mirror.start()
         proxy.cut()
         await eventually(lambda: cache.stale_seconds > 0)
         proxy.restore()

@@ -31,7 +31,8 @@ async def test_counter_get_reflects_add_and_set(kv: Client) -> None:
     item = await kv.get("visits")
     assert item is not None
     assert item.text == "5"
-    await kv.put("visits", "40")  # by hand
+    # The counter must accept a value that was written directly to its key.
+    await kv.put("visits", "40")
     assert await visits.add(2) == 42
 
 
@@ -64,7 +65,8 @@ async def test_counter_add_with_a_lost_response_counts_once(
             await compact(observer)
         proxy.drop()
         proxy.restore()
-        if meanwhile == "compacted":  # nobody can know any more, and that is said
+        # After a compaction the client cannot find out whether its addition was applied, and reports that.
+        if meanwhile == "compacted":
             with pytest.raises(OutcomeUnknownError):
                 await adding
         else:
@@ -153,7 +155,8 @@ async def test_id_sequence_allocates_unique_ids_in_blocks(kv: Client, connect: C
         assert mine == sorted(mine)
     item = await kv.get("ids")
     assert item is not None
-    assert (item.text, item.version) == ("90", 9)  # 3 blocks each, one request a block
+    # Each of the three sequences has reserved three blocks, with one write for each block.
+    assert (item.text, item.version) == ("90", 9)
     assert await IdSequence(kv, "ids", block=1).next() == 91
 
 

@@ -27,7 +27,8 @@ async def test_group_view_reports_joins_changes_and_leaves(kv: Client, connect: 
                 assert ada.data == "busy"
                 event = await changes.next(timeout=SECONDS)
                 assert (event.kind, event.member.id, event.member.data) == ("changed", "ada", "busy")
-                assert [member.id for member in view.members] == ["ada", "bob"]  # the eldest first
+                # Members are listed in the order in which they joined.
+                assert [member.id for member in view.members] == ["ada", "bob"]
             event = await changes.next(timeout=SECONDS)
             assert (event.kind, event.member.id) == ("left", "bob")
     assert len(await kv.range("groups/", prefix=True)) == 0

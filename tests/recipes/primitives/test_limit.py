@@ -160,7 +160,8 @@ async def test_rate_limit_bounds_storage_under_a_flood_of_distinct_keys_without_
     assert await allowed(limit, "ada", 5) == 2
     assert caplog.text.count("limit 'login' has seen more than 5 keys") == 1
 
-    clock.now += DAY * 0.75  # the next period has room, but this key's call still counts in the shared window
+    # In the next period the key could get its own window, but its earlier call still counts in the shared one.
+    clock.now += DAY * 0.75
     assert not await Limit(kv, "login", 3, per=DAY).allow(4)
     clock.now += DAY / 2
     assert await allowed(limit, "4", 5) == 3
@@ -213,7 +214,8 @@ async def test_rate_limit_ignores_a_request_that_arrives_after_its_retry(
     lost = lose_response(monkeypatch, b"shared.0.later" if is_sharing else b".later", lambda _: asyncio.sleep(0))
     assert await limit.allow("ada")
     for item in await kv.range("", prefix=True):
-        if is_reset and item.key.endswith(".first"):  # The late request would then open a window.
+        # Without this key, the late request could open a new window.
+        if is_reset and item.key.endswith(".first"):
             await kv.delete(item.key)
     await lost[0]()
     assert await allowed(limit, "ada", 5) == (3 if is_reset else 2)

@@ -36,7 +36,7 @@ async def take(partitioner: Partitioner, count: int) -> list[Partition]:
     return [await partitioner.next(timeout=SECONDS) for _ in range(count)]
 
 
-# dealing
+# Tests of assigning partitions to members.
 
 
 @given(
@@ -54,7 +54,8 @@ def test_partition_rebalance_is_even_complete_and_minimal(steps: list[set[str]],
         assert all(after.members.values())
         assert sorted(sum(after.members.values(), ())) == list(range(count))
         assert max(sizes) - min(sizes) <= 1
-        # No even dealing keeps more: the largest shares go to those who have the most.
+        # Compute the most partitions that an even assignment can leave with their owners. That maximum is reached when
+        # the larger shares go to the members that had the most.
         had = sorted((len([n for n in before.of(name) if n < count]) for name in members), reverse=True)
         share, larger = divmod(count, len(members))
         most = sum(min(size, share + (place < larger)) for place, size in enumerate(had))
@@ -84,7 +85,7 @@ def test_old_format_partition_assignment_is_rewritten_only_if_a_member_left() ->
     assert rebalance(before, ["new", "ada"], 1) == Assignment(8, {"ada": (0,)})
 
 
-# being a member
+# Tests of a member's life cycle.
 
 
 @pytest.mark.asyncio
@@ -128,7 +129,8 @@ async def test_lost_partition_is_reclaimed_only_after_its_release(kv: Client) ->
         await asyncio.wait_for(asyncio.gather(*(partition.lost.wait() for partition in old)), SECONDS)
         new = await partitioner.next(timeout=SECONDS)
         assert new.number == 0
-        with pytest.raises(TimeoutError):  # somebody here may still be working on the other one
+        # Partition 1 is not claimed again yet, because this process has not released it and may still be working on it.
+        with pytest.raises(TimeoutError):
             await partitioner.next(timeout=0.1)
         assert not await max(old, key=lambda one: one.number).release()
         assert (await partitioner.next(timeout=SECONDS)).number == 1
@@ -173,12 +175,14 @@ async def test_partitioner_member_that_is_not_leader_or_standby_gets_no_join_or_
         for _ in range(20):
             async with member(kv, 1):
                 pass
-        async with bystander_client.watch("end") as end:  # its events follow all earlier ones
+        # Once this watch's event has arrived, the client has also received all earlier events.
+        async with bystander_client.watch("end") as end:
             await end.started()
             await kv.put("end", "")
             await end.next(SECONDS)
         assert costs.events == 1
-        assert costs.keys <= 10  # what its own join read
+        # The bystander has read only the keys that it needed to join.
+        assert costs.keys <= 10
 
 
 @pytest.mark.asyncio
@@ -271,7 +275,8 @@ async def test_cancelled_partitioner_open_leaves_no_key_lease_or_watch(kv: Clien
         return member(kv).open()
 
     async def check(number: int, outcome: str) -> None:
-        async with asyncio.timeout(SECONDS):  # a busy machine has the rest undone in the background
+        # On a busy machine, the cleanup may continue in the background.
+        async with asyncio.timeout(SECONDS):
             while kv._core.unfinished:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         assert set(await kv.leases()) == base, f"await {number}: {outcome}"
@@ -306,7 +311,7 @@ async def test_partitioner_rebalances_after_compaction_during_an_outage(
             await take(second, 3)
 
 
-# running
+# Tests of Partitioner.run().
 
 
 async def until_revoked(partition: Partition) -> None:
@@ -365,7 +370,8 @@ async def test_partition_never_has_two_owners(kv: Client, connect: Connect) -> N
     def worker(partitioner: Partitioner) -> Callable[[Partition], Awaitable[None]]:
         async def work(partition: Partition) -> None:
             number = partition.number
-            # A lease ended by force is told late; only then may an old owner still run, and its writes are refused.
+            # Two owners may overlap only after a lease was revoked, which the old owner notices late. Its guarded
+            # writes are then rejected.
             assert number not in working or crashed, f"partition {number}: {working[number]} and {partitioner.member}"
             working[number] = partitioner.member
             try:
@@ -438,7 +444,8 @@ async def test_partitioner_open_honours_its_timeout_during_an_outage(endpoint: s
         with pytest.raises(TimeoutError, match=r"group 'billing' was not joined in 0\.5 s"):
             await Partitioner(kv, "billing", 2, ttl=60).open(timeout=0.5)
         joining = asyncio.ensure_future(Partitioner(kv, "billing", 2, ttl=60).open(timeout=SECONDS))
-        await asyncio.wait([joining], timeout=1)  # longer than the client's timeout
+        # Keep the outage going for longer than the client's timeout.
+        await asyncio.wait([joining], timeout=1)
         proxy.restore()
         partitioner = await joining
         assert await partitioner.next(timeout=SECONDS)

@@ -30,7 +30,7 @@ SECONDS = 30
 LIMIT = 100.0
 
 
-# shares
+# Tests of dividing the rate into shares.
 
 
 @given(st.lists(st.floats(0, LIMIT), min_size=1, max_size=20))
@@ -41,7 +41,8 @@ def test_per_process_rates_sum_to_the_global_rate_limit_and_none_falls_below_a_m
     least = RESERVED * LIMIT / len(demands)
     for name, demand in named.items():
         assert shares[name] >= least - 1e-6
-        if shares[name] < demand - 1e-6:  # who gets less than it wants gets as much as anybody
+        # A process that gets less than its demand must have the largest share.
+        if shares[name] < demand - 1e-6:
             assert shares[name] == pytest.approx(max(shares.values()))
 
 
@@ -108,7 +109,7 @@ def test_rate_limiter_demand_is_stable_under_fluctuating_load() -> None:
     assert demand.is_idle
 
 
-# processes
+# Tests of several limiters that share one rate.
 
 
 @pytest.mark.asyncio
@@ -145,7 +146,8 @@ async def test_rate_limiter_moves_unused_rate_from_an_idle_process_to_a_busy_one
         await eventually(lambda: idle.share >= 499)
         assert busy.share == idle.share == 500
         written = [item.version for item in await kv.range("limits/api/", prefix=True)]
-        assert max(written) <= 3  # though there were hundreds of calls
+        # Each limiter has written its key at most three times, although there were hundreds of calls.
+        assert max(written) <= 3
         second.cancel()
         await asyncio.wait({second})
         await idle.close()
@@ -177,7 +179,8 @@ async def test_rate_limiter_keeps_allowing_calls_at_its_last_rate_during_a_clust
             await limiter.acquire()
             node.stop()
             began = now()
-            for _ in range(300):  # longer than the session lives
+            # At this rate, 300 calls take longer than the session's TTL.
+            for _ in range(300):
                 await limiter.acquire()
             assert now() - began >= 2.8
             with short_timeout(kv, 1):
@@ -193,7 +196,8 @@ async def test_rate_limiter_keeps_working_after_its_client_closes(
     await limiter.acquire()
     await kv.close()
     began = now()
-    for _ in range(300):  # longer than the session lives
+    # At this rate, 300 calls take longer than the session's TTL.
+    for _ in range(300):
         await limiter.acquire()
     assert now() - began >= 2.8
     assert "stopped because its client was closed" in caplog.text
@@ -293,7 +297,8 @@ async def test_rate_limiter_set_rate_applies_to_waiting_calls(
         await eventually(lambda: all(list(each._demands.values()) == [0.001] * 2 for each in (one, two)))
         one.set_rate(100)
         await eventually(lambda: 100 in two._rates.values())
-        assert one.share + two.share <= 0.001  # a higher rate needs every process
+        # A higher rate takes effect only when every process has set it.
+        assert one.share + two.share <= 0.001
         two.set_rate(100)
         await waiting
         await eventually(lambda: one.share + two.share == pytest.approx(100))

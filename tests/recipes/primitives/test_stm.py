@@ -88,7 +88,8 @@ async def test_each_stm_isolation_level_detects_its_conflicts(kv: Client, isolat
     await STM(kv, isolation=isolation).run(lambda tx: disturbed(tx, "written"))
     assert runs == (2 if isolation == "serializable-snapshot" else 1)
     runs = 0
-    # A key that is read after it changed: those that read at one revision see that it did not exist then, and fail.
+    # Here a key is created after the transaction's first read, and then read. The snapshot levels do not see it at
+    # their revision, so their commit conflicts and they run again.
     assert await STM(kv, isolation=isolation).run(lambda tx: disturbed(tx, "later")) == b"disturbed"
     assert runs == (2 if isolation in SNAPSHOTS else 1)
 
@@ -164,7 +165,8 @@ async def test_stm_timeout_covers_conflict_retries_and_a_hung_function(
         await kv.put("a", "x")
         tx.put("b", "never")
 
-    # The next attempt would begin too late. (A deadline that passes during the last write leaves its outcome unknown.)
+    # With this backoff, the retry would start after the deadline. A short deadline would not do, because it could
+    # expire during the write and leave the outcome unknown.
     monkeypatch.setattr(stm_module, "BACKOFF_SECONDS_MIN", 1e12)
     monkeypatch.setattr(stm_module, "BACKOFF_SECONDS_MAX", 1e12)
     with pytest.raises(TimeoutError, match=r"the transaction had 1 conflicts in 30 s"):

@@ -179,7 +179,7 @@ def test_revived_message_is_counted_in_advance_but_suspected_only_after_its_own_
     assert commit(backlog).tries == {revived.id: tries + 1}
 
 
-# batches
+# Tests of batches after a crash.
 
 
 def test_batch_of_suspects_is_delivered_on_its_own_after_half_its_size_is_stored() -> None:

@@ -96,7 +96,7 @@ async def shard(kv: Client) -> ManualShard:
     return shard
 
 
-# a deposed owner
+# Tests of an owner that has lost its shard.
 
 
 async def test_commit_that_arrives_after_the_members_claim_was_deleted_is_not_applied(kv, monkeypatch):
@@ -156,7 +156,7 @@ async def test_owner_stops_retrying_once_it_knows_that_its_claim_is_lost(shard):
     assert (await shard.record()).offset == 0
 
 
-# failed requests
+# Tests of failed requests.
 
 
 @pytest.mark.parametrize("releases", [False, True])
@@ -230,7 +230,7 @@ async def test_letter_with_an_unknown_outcome_stays_in_the_commit(shard):
     assert LETTERS + message(1).id in shard.network.requests("commit")[-1].puts
 
 
-# when to commit, and who waits for it
+# Tests of when a commit is due, and of the callers that wait for it.
 
 
 async def test_commit_is_due_at_once_for_a_waiter_or_a_letter_and_otherwise_after_a_batching_delay(kv):
@@ -285,7 +285,7 @@ async def test_close_fails_the_waiters_that_no_commit_has_covered(shard):
     assert committed.exception() is error
 
 
-# the size of a txn
+# Tests of the limits on a txn's size.
 
 
 async def test_commit_has_at_most_45_deletions_90_extra_writes_and_20_finished_skips(kv, shard):
@@ -318,7 +318,7 @@ async def test_letters_of_a_commit_are_bounded_in_bytes_but_one_always_fits(kv, 
     assert await count_keys(kv, LETTERS) == written
 
 
-# revived messages
+# Tests of revived messages, which are dead letters that are delivered again.
 
 
 async def test_revived_message_that_fails_again_is_deleted_in_the_txn_of_its_letter(kv, shard):
@@ -357,7 +357,7 @@ async def test_letter_of_a_revived_message_is_not_separated_from_its_deletion_by
     assert (await count_keys(kv, REVIVED), await count_keys(kv, LETTERS)) == (1, 1)
 
 
-# a full store
+# Tests of commits on a full store.
 
 
 def contents(request: Request) -> set[str]:
@@ -476,7 +476,7 @@ async def test_revived_message_keeps_its_key_while_its_letter_is_postponed(kv, s
         assert (await count_keys(kv, REVIVED), await count_keys(kv, LETTERS)) == expected
 
 
-# messages that retention has counted as lost
+# Tests of messages that retention has already counted as lost.
 
 
 @pytest.mark.parametrize(("can_read", "correction"), [(True, -3), (False, -5)])
@@ -516,7 +516,7 @@ async def test_messages_of_one_txn_that_expire_at_different_times_are_each_corre
     assert await shard.lost_count() == -1
 
 
-# due times
+# Tests of the due times of retries.
 
 
 async def test_due_times_are_converted_between_the_loops_clock_and_the_clusters(kv, monkeypatch):

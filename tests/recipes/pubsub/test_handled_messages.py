@@ -29,7 +29,8 @@ async def test_publisher_trims_messages_once_a_consumer_group_handles_them_witho
     costs = Costs(monkeypatch, publisher)
     for _ in range(100):
         await kv.get("time passes")
-    assert costs.requests.total() <= 10  # one check may have been in flight
+    # The bound allows for one check that was already in flight.
+    assert costs.requests.total() <= 10
 
     async def is_trimmed() -> bool:
         return len(await kv.range("topics/events/", prefix=True)) == 1

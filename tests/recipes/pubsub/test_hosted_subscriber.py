@@ -89,7 +89,8 @@ async def test_service_subscriptions_share_one_lease(kv: Client, endpoint: str, 
 async def test_stopped_subscription_deletes_only_its_own_keys(kv: Client) -> None:
     async with hosting(kv) as host, subscribed(host, "refunds"):
         others = await wait_for_keys(kv, "refunds", KEYS_OF_SOLE_MEMBER)
-        for _ in range(2):  # the second is a restarted handler loop
+        # The second round simulates a restart of the subscription's loop.
+        for _ in range(2):
             async with subscribed(host, "orders"):
                 await wait_for_keys(kv, "orders", KEYS_OF_SOLE_MEMBER)
             await wait_for_keys(kv, "orders", 0)
@@ -174,7 +175,8 @@ async def test_revoking_one_subscriptions_permission_leaves_other_subscriptions_
                 await wait_for_keys(root, "orders", KEYS_OF_SOLE_MEMBER)
                 first = await host.shared_session.live()
                 await root.auth.revoke_permission("app", denied, prefix=True)
-            await eventually(first.lost.is_set)  # on a busy machine, the member finishes leaving in the background
+            # On a busy machine, the member finishes leaving in the background.
+            await eventually(first.lost.is_set)
             lease = await host.shared_session.live()
 
             async def has_moved() -> bool:
@@ -224,7 +226,8 @@ async def test_draining_member_hands_over_each_shard_when_its_handlers_end(kv: C
     async with hosting(kv) as host, hosting(await connect()) as other, subscribed(host, "orders", slow) as first:
         await eventually(lambda: by_first)
         first.cancel()
-        await wait_for_keys(kv, "orders", 1)  # only the claim of the busy shard
+        # Only the claim of the shard whose handler is still running remains.
+        await wait_for_keys(kv, "orders", 1)
         await topic.publish("same shard", key="f")
         await topic.publish("other shard", key="a")
         async with subscribed(other, "orders", quick):

@@ -56,7 +56,8 @@ async def test_consumer_group_delete_keeps_its_topic_and_other_groups(kv: Client
     stored = {key for key in before if "billing/" in key}
     assert await topic.consume("billing").delete() == len(stored)
     assert await keys(kv) == before - stored
-    async with topic.consume("billing", shards=2) as member:  # a new group, with another number of shards
+    # The name now creates a new group, which may have a different number of shards.
+    async with topic.consume("billing", shards=2) as member:
         assert (await member.next(timeout=SECONDS)).message.text in "12"
 
 

@@ -294,7 +294,8 @@ def test_handler_with_another_kind_of_lock_is_called_directly(collect, lock):
     handler = collect()
     handler.lock = lock
     if lock is None:
-        handler.handle = handler.emit  # as in NullHandler
+        # Like logging.NullHandler, a handler without a lock has to override handle().
+        handler.handle = handler.emit
     call_on(background_loop(), logger.info, "one")
     assert handler.messages == ["one"]
 

@@ -145,7 +145,7 @@ async def test_stopping_a_run_loop_ends_its_current_runs_but_allows_later_ones()
     assert later.qsize() == 1
 
 
-# every run()
+# Tests that apply to the run() method of every recipe.
 
 each_runner = pytest.mark.parametrize("kind", ["queue", "work", "group"])
 
@@ -207,7 +207,7 @@ async def test_worker_run_returns_if_stop_was_called_before_it(kv: Client, kind:
     await asyncio.wait_for(worker.run(hangs), SECONDS)
 
 
-# the other recipes
+# Tests of the other recipes that accept a function.
 
 
 async def test_blocking_stm_awaits_a_coroutine_returned_by_its_transaction_function(endpoint: str) -> None:

@@ -85,7 +85,7 @@ async def test_idle_background_task_is_not_waited_for_and_a_failure_is_logged(ca
 def core_with_parts() -> tuple[Core, Mock]:
     """Return a core, and a record of the calls of its parts."""
     core, parts = offline_client()._core, Mock()
-    # Otherwise a later fork, or the check for leaks, would call the mocks, the latter on another thread.
+    # Unregister the core. Otherwise a later fork would call its mocks, and so would the leak check, on another thread.
     forking._registered.discard(weakref.ref(core))
     specs = {"channel": Channel, "watches": WatchHub, "_spare_leases": SpareLeases}
     for name, spec in (specs | {"_loop_keepalives": KeepaliveHub, "_thread_keepalives": KeepaliveHub}).items():

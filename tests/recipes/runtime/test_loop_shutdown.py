@@ -54,7 +54,8 @@ raise SystemExit("the input file is missing")
 
 @pytest.mark.slow
 def test_exit_with_unclosed_recipes_prints_only_the_application_error() -> None:
-    with NodeProcess() as node:  # of its own: the script leaves leases behind
+    # The test needs its own server, because the script leaves leases behind.
+    with NodeProcess() as node:
         command = [sys.executable, "-W", "ignore::ResourceWarning", "-c", SCRIPT, node.endpoint]
         ended = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert ended.stderr == "the input file is missing\n"
@@ -77,7 +78,9 @@ def test_lock_starts_no_watch_after_its_event_loop_was_shut_down(
         loop = asyncio.get_running_loop()
         async with Client(node.endpoint, namespace=namespace, timeout=60) as kv:
             await Lock(kv, "job", ttl=60).acquire()
-            await loop.shutdown_asyncgens()  # asyncio.run then waits for its thread pool, however long that takes
+            # Simulate the end of asyncio.run(), which makes this call and then keeps the loop running until its thread
+            # pool is idle.
+            await loop.shutdown_asyncgens()
             an_hour_later = loop.time() + 3601
             with monkeypatch.context() as patch:
                 patch.setattr(loop, "time", lambda: an_hour_later)

@@ -180,7 +180,8 @@ def test_service_rejects_a_resource_that_is_no_usable_context_manager(kv_service
         svc.resource("postgres://")
     with pytest.raises(TypeError, match="AsyncExitStack is async"):
         svc.resource(AsyncExitStack())
-    svc.resource(nullcontext())  # supports both statements
+    # nullcontext is accepted, because it supports both `with` and `async with`.
+    svc.resource(nullcontext())
     svc.resource(dict)
     kv_service(svc)
     with pytest.raises(TypeError, match="returned a dict, which is not a context manager"):

@@ -23,7 +23,8 @@ def remember_call(call):
     try:
         yield
     finally:
-        current.reset(token)  # raises in another context
+        # reset() raises if the hook is resumed in a different context from the one in which it started.
+        current.reset(token)
 
 
 def call_in_context() -> tuple:
@@ -63,7 +64,8 @@ async def test_sync_middleware_hook_runs_in_the_thread_and_context_of_every_hand
     released = threading.Event()
     ship = svc.task(name="ship")(note_on_loop)
     wrapped = svc.task(name="wrapped")(lambda order: note_on_loop(order))
-    svc.around(remember_call)  # also wraps what was declared before it
+    # The hook also wraps the handlers that were declared before it.
+    svc.around(remember_call)
     harness = kv_service(svc, workers=True)
     async with svc:
         try:
@@ -175,7 +177,8 @@ def test_service_rejects_an_invalid_middleware_hook_with_type_error(hook, messag
 def test_service_rejects_async_middleware_with_a_sync_handler_whichever_is_declared_first():
     first, second = Service("shop"), Service("shop")
     first.around(async_hook)
-    first.register(port=80, check=lambda: True)  # not a handler
+    # A health check is not a handler, so a plain function is allowed here.
+    first.register(port=80, check=lambda: True)
     with pytest.raises(TypeError, match="cannot run on the thread of @task"):
         first.task(name="plain")(lambda: None)
     second.task(name="plain")(lambda: None)

@@ -90,7 +90,8 @@ async def test_cancelled_plain_function_keeps_its_slot_until_it_returns(kv, new_
         await eventually(lambda: jobs)
         await render.cancel(first)
         await eventually(jobs[0].lost.is_set)
-        for _ in range(5):  # more round trips than a claim takes
+        # These reads take more round trips than a claim does, so a wrong claim would show up.
+        for _ in range(5):
             assert (await render.stats()).queued == 1
         may_return.set()
         await eventually(lambda: len(jobs) == 2)
@@ -150,7 +151,8 @@ class Rows:
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
 @pytest.mark.parametrize("outcome", ["returns", "raises"])
 async def test_attempt_frees_its_frames_without_the_garbage_collector(new_service, monkeypatch, is_async, outcome):
-    monkeypatch.setattr(attempt.logger, "disabled", True)  # pytest keeps log records, and their tracebacks
+    # Disable the logger, because pytest keeps log records, whose tracebacks refer to the frames.
+    monkeypatch.setattr(attempt.logger, "disabled", True)
     svc, references = new_service(), []
 
     def on_thread(job: Job) -> None:

@@ -29,7 +29,8 @@ HOUR = 1 / 24
         (397, 29, True),
         (397, -1, True),
         (3650, 31, False),
-        (90, 29, False),  # cert-manager renews after two thirds
+        # cert-manager renews a certificate after two thirds of its lifetime, so this is normal.
+        (90, 29, False),
         (HOUR, HOUR / 10, False),
         (1, HOUR, True),
     ],
@@ -58,7 +59,8 @@ def test_certificate_that_only_openssl_accepts_still_loads(tmp_path: Path, caplo
     pair = bare_certificate(tmp_path / "client.crt", "shop")
     der = bytearray(ssl.PEM_cert_to_DER_cert(pair.cert.read_text()))
     version = bytes.fromhex("a003020102")
-    der[der.index(version) + len(version) + 2] = 0x80  # the serial number's first byte, after its tag and length
+    # Set the sign bit in the serial number's first byte, which follows its tag and its length.
+    der[der.index(version) + len(version) + 2] = 0x80
     pair.cert.write_text(ssl.DER_cert_to_PEM_cert(bytes(der)))
     assert reloading_context(Tls(cert=pair.cert, key=pair.key)).certificate() is None
     assert "its expiry is not monitored" in caplog.text

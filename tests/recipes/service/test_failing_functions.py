@@ -152,7 +152,8 @@ async def test_function_is_a_problem_under_its_name_until_it_works(api, kind, be
     async def triggered_until(condition: Callable[[], object]) -> None:
         async def check() -> object:
             await kind.trigger(kv)
-            await asyncio.sleep(0.03)  # limits the rate of the calls
+            # The sleep only limits the rate of the triggers.
+            await asyncio.sleep(0.03)
             return condition()
 
         await eventually(check)

@@ -147,7 +147,8 @@ def test_shutdown_imports_nothing_while_every_kind_of_handler_is_running(node, n
 def test_type_hints_resolve_although_their_modules_load_on_demand(owner):
     members = inspect.getmembers(owner, lambda member: inspect.isfunction(member) or isinstance(member, property))
     for name, member in members:
-        if not name.startswith(("_", "httpx")):  # httpx is optional, so only type checkers import it
+        # The hints of the httpx methods cannot be resolved, because only type checkers import that optional package.
+        if not name.startswith(("_", "httpx")):
             assert "return" in typing.get_type_hints(getattr(member, "fget", member)), name
 
 

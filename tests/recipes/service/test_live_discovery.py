@@ -202,7 +202,8 @@ async def test_view_that_async_code_creates_after_the_start_can_be_awaited_or_ca
         assert (await view.wait_for()).pick().id == "a"
         client = svc.httpx(services=[svc.discover("web", strategy=RoundRobin())])
         assert (await client.get("http://web/healthz")).status_code == 200
-        svc.discover("unused")  # the stop may overtake its opening
+        # The service must stop cleanly even if this view has not finished opening.
+        svc.discover("unused")
 
 
 @both_apis

@@ -59,7 +59,8 @@ async def test_service_instance_shared_by_workers_is_marked_draining_only_when_t
             worker.register(port=refusing_port(), check=None)
             await worker.start()
             await eventually(lambda worker=worker: getattr(worker._runtime.announcer.registration, "registrations", 0))
-        for worker in reversed(workers):  # the last writer has the record
+        # Stop the workers in reverse order, so that the one that wrote the shared record last stops first.
+        for worker in reversed(workers):
             await worker.stop()
         await view.wait_for(lambda view: len(changes) >= 3)
     assert changes == [("added", Status.UP), ("changed", Status.DRAINING), ("removed", Status.DRAINING)]

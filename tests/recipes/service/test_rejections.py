@@ -59,14 +59,16 @@ def rejecting(client: Client, code: Code) -> Iterator[list[str]]:
     open_stream = Channel.stream
 
     async def reject(request: Request) -> bytes:
-        if request.name == "LeaseRevoke":  # Otherwise the test would have to wait until that lease has expired.
+        # Let revocations through, or the test would have to wait for the lease to expire.
+        if request.name == "LeaseRevoke":
             return await request.send()
         rejected.append(request.name)
         raise client_error(code, "rejected")
 
     async def stream(channel: Channel, *args: object, **options: object) -> object:
         if channel is client._core.channel:
-            await asyncio.sleep(0.005)  # As a real attempt does, this lets the loop run.
+            # Yield to the event loop, as a real connection attempt would.
+            await asyncio.sleep(0.005)
             raise client_error(code, "rejected")
         return await open_stream(channel, *args, **options)
 

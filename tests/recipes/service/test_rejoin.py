@@ -73,7 +73,8 @@ async def test_standby_rejoins_with_a_few_requests_per_handler_and_stays_off_dut
 
     async def has_joined() -> bool:
         has_keys = len(await leases()) == TASKS + JOBS
-        return has_keys and sum(entry.is_listed for entry in lists) == JOBS + 1  # The scheduler has a list too.
+        # Each cron job has a list of workers, and so does the task scheduler.
+        return has_keys and sum(entry.is_listed for entry in lists) == JOBS + 1
 
     async with service:
         await eventually(has_joined)

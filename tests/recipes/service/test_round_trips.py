@@ -35,7 +35,7 @@ class LockStepNetwork:
         loop = asyncio.get_running_loop()
 
         async def held(channel: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:
-            # The assignor reads the assignment again after it has written it, and nothing waits for that.
+            # Do not count the assignor's repeated read of the assignment, because the start does not wait for it.
             self._is_round_counted |= not (b"/assignment" in message and message in self._seen)
             self._seen.add(message)
             answered = loop.create_future()
@@ -73,7 +73,8 @@ class LockStepNetwork:
 async def network(kv: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LockStepNetwork]:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
     monkeypatch.setattr("recipes.service.runtime.START_SECONDS", 30)
-    monkeypatch.setitem(Partitioner.__init__.__kwdefaults__, "settle", 0)  # a timer would overlap some rounds by chance
+    # Disable the delay before a rebalance, because its timer would make the number of round trips vary.
+    monkeypatch.setitem(Partitioner.__init__.__kwdefaults__, "settle", 0)
     with monkeypatch.context() as patches:
         network = LockStepNetwork(patches)
         running = asyncio.create_task(network.run())

@@ -101,7 +101,8 @@ async def test_headers_of_a_message_published_with_a_job_ack_reach_the_dead_lett
         await svc.client.txn(then=[await charge.options(headers={"tenant": "acme"}).prepare(Order(7))])
         message = (await letters.get()).message
     assert (message.json(Order), message.headers) == (Order(7), {"tenant": "acme"})
-    await asyncio.to_thread(revoke_all, endpoint)  # those of the receipts and the dead letter
+    # The leases of the receipts and of the dead letter would outlast the test.
+    await asyncio.to_thread(revoke_all, endpoint)
 
 
 async def test_invalid_items_and_messages_are_dead_lettered_without_retries(make, kv: Client):

@@ -61,7 +61,8 @@ def test_service_test_harness_raises_on_dead_letters_unless_they_are_allowed(kv_
     def bill(order: int): ...
 
     harness = kv_service(svc)
-    svc.start()  # the fixture stops it
+    # The kv_service fixture stops the service after the test.
+    svc.start()
     charge.enqueue(5)
     with pytest.raises(AssertionError, match="the bank is down"):
         harness.run_until_idle()

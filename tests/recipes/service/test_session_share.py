@@ -266,7 +266,7 @@ async def test_keys_of_a_session_closed_during_an_outage_are_deleted_afterwards(
             assert await is_held(kv, bystander)
 
 
-# permissions that are revoked while the service runs
+# Tests of permissions that are revoked while the service runs.
 
 
 def etcd_release(server: str) -> Release | None:
@@ -322,16 +322,19 @@ async def test_revoking_access_to_one_task_queue_leaves_other_handlers_their_job
         if noticed_by == "claim":
             await other.start()
         elif noticed_by == "renewal":
-            job.session.lease._changed(SessionState.SUSPENDED)  # as after half of the TTL without a renewal
+            # Suspend the session, as happens after half of the TTL without a renewal.
+            job.session.lease._changed(SessionState.SUSPENDED)
         elif noticed_by == "close":
             await doomed.session.close()
         if noticed_by == "put" or (is_old_etcd and noticed_by != "close"):
-            await root.delete(CRON_WORKERS, prefix=True)  # the cron worker lists itself again, with a plain put
+            # Deleting its entry makes the cron worker write it again with a plain put.
+            await root.delete(CRON_WORKERS, prefix=True)
         await eventually(doomed.lost.is_set)
         is_deleted = is_old_etcd and noticed_by == "close" and await root.get(doomed.key) is None
         if not is_deleted:
             await eventually(lambda: f"lease {old:x} could not be revoked" in caplog.text)
-            await root.revoke_lease(old)  # as its expiry would
+            # Revoke the old lease, instead of waiting for it to expire.
+            await root.revoke_lease(old)
         await until_count(root, CRON_WORKERS, 1)
         assert await is_held(root, job)
         assert await is_held(root, leadership)

@@ -75,7 +75,8 @@ def test_unstarted_service_with_a_slow_import_warns_after_its_next_enqueue(expir
 
 @pytest.mark.asyncio
 async def test_unstarted_service_does_not_warn_beside_a_started_one(expire, node, namespace):
-    with_task("shop")  # as when the main module is imported a second time
+    # An unstarted copy of the service exists when the main module is imported a second time.
+    with_task("shop")
     with_task("imported-to-enqueue")
     async with Service("shop", endpoints=node.endpoint, namespace=namespace):
         assert expire() == []

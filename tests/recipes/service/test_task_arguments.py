@@ -305,7 +305,7 @@ def test_fault_that_does_not_recur_with_a_single_argument_names_its_argument():
 
         @pydantic.field_serializer("count")
         def wrong_at_first(self, count: int) -> int:
-            # One round trip writes twice: by alias, and then by name.
+            # The first two calls return a wrong value, because one round trip serializes twice: by alias and by name.
             written.append(count)
             return count + 1 if len(written) <= 2 else count
 

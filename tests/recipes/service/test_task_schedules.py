@@ -158,7 +158,8 @@ async def test_running_service_enqueues_the_job_of_a_newly_added_schedule_when_i
     async with svc:
         await schedulers(kv, 1)
 
-        @svc.task  # declared late
+        # This task is declared after the service has started.
+        @svc.task
         async def tick(job: Job) -> None:
             jobs.append(job)
 
@@ -386,7 +387,8 @@ async def test_two_schedulers_enqueue_each_tick_once_despite_a_schedule_edit_and
         await eventually(lambda: has_run(0))
         first, _ = await schedulers(kv, 2)
         workers[int(first.text.rpartition(":")[2])].kill()
-        await kv.revoke_lease(first.lease_id)  # instead of waiting for its TTL
+        # Revoke the killed worker's lease, instead of waiting for it to expire.
+        await kv.revoke_lease(first.lease_id)
         await tick.schedule("often", 1, args=(1,))
         await eventually(lambda: has_run(1))
         await tick.unschedule("often")

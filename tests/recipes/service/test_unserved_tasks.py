@@ -21,7 +21,8 @@ pytestmark = pytest.mark.asyncio
 def make(kv: Client, namespace: str):
     def make(**options) -> Service:
         svc = Service("shop", namespace=namespace, ttl=600, **options)
-        svc._connection.override(kv._core.config)  # for its long timeout
+        # Reuse the settings of the test's client, which has a long timeout.
+        svc._connection.override(kv._core.config)
         return svc
 
     return make
@@ -67,7 +68,8 @@ async def test_renamed_task_is_reported_apart_from_one_whose_pool_is_down(make, 
     async with old:
         await renamed.schedule("nightly", "0 3 1 1 *")
 
-        # A job is active once a worker has joined, but only its stored schedule outlasts the workers.
+        # Wait for the stored schedules too. A job is active as soon as a worker joins, but only its schedule remains
+        # after the workers have stopped.
         async def are_declared() -> bool:
             jobs = json.loads(await kvctl("cron", "-w", "json"))
             return [(job["state"], job["schedule"]) for job in jobs] == [("active", "0 3 1 1 *")] * 3

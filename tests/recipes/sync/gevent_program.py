@@ -21,7 +21,8 @@ from gevent.event import Event
 from recipes.client.transport.tls import Tls, reloading_context
 from recipes.sync import Client, HotConfig, Lock, Service
 
-if sys.argv[3] == "last":  # as with gunicorn --preload
+# Patch after the imports, as happens with `gunicorn --preload`.
+if sys.argv[3] == "last":
     monkey.patch_all()
 
 kv = Client(sys.argv[1], namespace=sys.argv[2], timeout=30)
@@ -39,16 +40,20 @@ def greenlets_exclude_each_other() -> None:
         for _ in range(10):
             with lock:
                 seen = counter[0]
-                kv.put("counter", str(seen))  # yields
+                # This call yields to the other greenlets.
+                kv.put("counter", str(seen))
                 counter[0] = seen + 1
 
     gevent.joinall([gevent.spawn(increment) for _ in range(5)], raise_error=True)
     assert counter == [50]
-    assert kv._inner._channel._direct._address is None  # a TLS context from before the patch cannot wrap its socket
+    # Under gevent the client opens no direct connection, because a TLS context that was created before the patch could
+    # not wrap its socket.
+    assert kv._inner._channel._direct._address is None
 
 
 def the_application_sees_no_event_loop() -> None:
-    assert asyncio._get_running_loop() is None  # Django's ORM checks this
+    # Django's ORM refuses to run if it finds a running event loop.
+    assert asyncio._get_running_loop() is None
 
     async def call_from_a_task() -> None:
         task = asyncio.current_task()
@@ -60,7 +65,8 @@ def the_application_sees_no_event_loop() -> None:
 
 def leases_are_renewed_while_no_greenlet_yields() -> None:
     with Lock(kv, "long", ttl=6) as held:
-        session = held.session._inner  # its proxy would yield
+        # Use the async object directly, because a call through its blocking proxy would yield to other greenlets.
+        session = held.session._inner
         before = session.remaining
         while (remaining := session.remaining) <= before:
             assert remaining > 0
@@ -95,7 +101,8 @@ def settings_reload_in_parent_and_child() -> None:
     with HotConfig(kv, "settings", model=Settings, default=Settings()) as config:
         changed = Event()
         config.on_change()(lambda old, new: changed.set())
-        subprocess.run(["true"], check=True)  # gevent forks in Python, which runs the fork hooks
+        # gevent's subprocess module forks in Python, so this runs the fork hooks.
+        subprocess.run(["true"], check=True)
         if not (child := os.fork()):
             try:
                 kv.put("settings", '{"level": 1}')

@@ -154,7 +154,8 @@ def alarms() -> None:
         raise armed.pop()
 
     def read_while_armed() -> None:
-        # In its own frame: on Python 3.13, a signal at a while loop's backward jump bypasses the enclosing with block.
+        # The loop needs its own function: on Python 3.13, an exception from a signal handler at a loop's backward jump
+        # bypasses an enclosing with block in the same frame.
         while armed:
             kv.get("k")
 
@@ -166,7 +167,8 @@ def alarms() -> None:
                 armed.append(kind)
                 signal.setitimer(signal.ITIMER_REAL, random.uniform(0.00001, 0.002))
                 read_while_armed()
-                until(lambda: False)  # only the exception ends this
+                # Wait until the timer's exception arrives.
+                until(lambda: False)
             assert kv.get("k") is None
         held.check()
 
@@ -189,7 +191,8 @@ def interrupted_pools() -> None:
     def profile(frame, event, _):  # type: ignore[no-untyped-def]
         nonlocal countdown
         is_library = frame.f_globals["__name__"] in POOL_MODULES
-        is_listener = frame.f_code.co_name == "call_next"  # what it catches counts as the listener's failure
+        # call_next() is skipped, because it treats any exception as a failure of the listener.
+        is_listener = frame.f_code.co_name == "call_next"
         if is_library and not is_listener and event in ("call", "c_return") and gevent.getcurrent() is not main:
             countdown -= 1
             if countdown == 0:

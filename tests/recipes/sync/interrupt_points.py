@@ -43,7 +43,8 @@ class Point:
 
     def run(self, action: Callable[[], object]) -> bool:
         """Run the action with the handler at this point, and return whether an :class:`Interrupt` came out."""
-        gc.disable()  # nothing may depend on the collector, and a finalizer would shift the points
+        # Disable garbage collection: cleanup must not depend on it, and a finalizer would shift the interrupt points.
+        gc.disable()
         try:
             sys.setprofile(self._profile)
             action()
@@ -85,5 +86,6 @@ def each_point(handler: Callable[[], object] = _interrupt, stride: int = 1) -> I
         yield point
         if not point.stack:
             assert number > 20, "the action has too few points"
-            gc.collect()  # coroutines that never started warn now, and not in another test
+            # Collect now, so that coroutines that never started emit their warnings here and not in another test.
+            gc.collect()
             return

@@ -179,7 +179,8 @@ def test_blocking_lock_loss_notifies_listeners_and_raises_on_exit(client: Client
 
     def listener(state: SessionState) -> None:
         told.append(state)
-        client.put("told", state.value)  # a listener may call the recipes
+        # A listener is allowed to call the blocking API.
+        client.put("told", state.value)
         done.set()
 
     with Session(client, ttl=60) as session:

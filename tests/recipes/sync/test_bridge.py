@@ -224,11 +224,13 @@ def test_ctrl_c_interrupts_a_blocking_call_to_an_unresponsive_server(call: str) 
                 os.kill(node.pid, signal.SIGSTOP)
                 process.stdin.write("\n")
                 assert process.stdout.readline() == "calls\n"
-                time.sleep(0.5)  # until the call waits; if it does not yet, the test is easier to pass, not harder
+                # Give the call time to start waiting. If it has not yet, the test only becomes easier to pass.
+                time.sleep(0.5)
                 sent = time.monotonic()
                 process.send_signal(signal.SIGINT)
                 assert process.stdout.readline() == "interrupted\n"
-                assert time.monotonic() - sent < 5  # without an answer the call itself takes a minute
+                # Without the interrupt, the call would wait a minute for its response.
+                assert time.monotonic() - sent < 5
             finally:
                 process.kill()
                 os.kill(node.pid, signal.SIGCONT)

@@ -274,7 +274,7 @@ def test_wait_ends_before_a_right_with_the_shortest_ttl_passes_on(command, clien
         assert leased_keys(client, prefix), output.result()
         until(lambda: not leased_keys(client, prefix))
         passed_on_at = time.time()
-        # The last line may be incomplete, which only makes its number smaller.
+        # Each line is the time of a step of work. The last line may be cut off, which only makes its number smaller.
         assert max(map(float, output.result())) < passed_on_at
 
 

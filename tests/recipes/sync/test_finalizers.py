@@ -91,7 +91,8 @@ def hold(endpoint, namespace, kv):
         svc = create_service()
         svc.register(address="127.0.0.1:1", check=None, drain=0)
         cleanup.enter_context(svc)
-        until(lambda: leased(kv))  # It registers in the background.
+        # The service registers in the background.
+        until(lambda: leased(kv))
         return svc.stop
 
     makers = {

@@ -84,7 +84,8 @@ held.session.close()
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="calls fork() of the C library")
 @needs_fork
 def test_client_works_in_a_child_forked_without_at_fork_hooks_and_the_parent_is_unaffected(client: Client) -> None:
-    by_name = f"localhost:{client.endpoints[0].port}"  # looking it up takes a thread
+    # Use a host name, because resolving it needs a thread, which does not survive the fork.
+    by_name = f"localhost:{client.endpoints[0].port}"
     command = [
         sys.executable,
         "-W",

@@ -154,7 +154,8 @@ def quick_checks(monkeypatch):
     monkeypatch.setattr(dropped_generators, "CHECK_SECONDS", 0.02)
     monkeypatch.setattr(blocking_block, "open_blocks", dropped_generators.OpenBlocks())
     thresholds = gc.get_threshold()
-    gc.set_threshold(0)  # as on an idle server, nothing else starts a collection
+    # Disable automatic garbage collection, which would not run on an idle server either.
+    gc.set_threshold(0)
     yield
     gc.set_threshold(*thresholds)
 

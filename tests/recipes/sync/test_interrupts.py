@@ -84,7 +84,7 @@ def test_blocking_acquire_interrupted_at_any_point_leaves_no_leased_key(kv: Clie
 
     def finish(recipe: object, result: object) -> None:
         attrgetter(end)(result)()
-        # The main thread counts as working under a lock until it releases it, even without a session.
+        # Release explicitly, because the main thread counts as the holder until then, even if its session has ended.
         if isinstance(recipe, sync.Lock | sync.Semaphore):
             recipe.release()
         elif isinstance(recipe, sync.DoubleBarrier):
@@ -142,7 +142,8 @@ def test_interrupt_releases_the_lock_once_the_block_of_its_handle_has_begun(kv: 
         held = lock.acquire()
         point.run(lambda: enter_and_leave(held))  # noqa: B023
         if {"__get__", "__enter__"} & set(point.stack) or point.stack[:1] in (["enter_and_leave"], ["<lambda>"]):
-            with suppress(sync.NotHeldError):  # the interrupt may have come before the block had begun
+            # The interrupt may have come before the block was entered, so release by hand if it is still held.
+            with suppress(sync.NotHeldError):
                 lock.release()
         until(lambda: not leased(kv), point.__repr__)
 
@@ -176,7 +177,8 @@ def test_an_interrupt_neither_loses_nor_acknowledges_a_job(kv: Client) -> None:
             handled, claimed = [], None
             point.run(handle)
             if claimed is not None and {"__get__", "__enter__"} & set(point.stack):
-                with suppress(sync.NotHeldError):  # the interrupt may have come before the block had begun
+                # The interrupt may have come before the block was entered, so release by hand if it is still held.
+                with suppress(sync.NotHeldError):
                     claimed.release()
             until(lambda: not any("/claims/" in key for key in leased(kv)), point.__repr__)
             if not queue.stats().ready:
@@ -276,7 +278,8 @@ async def test_cancelled_task_frees_only_its_own_semaphore_permit(
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["with", "start"])
 def test_interrupted_service_start_leaves_no_service_running(node: EmbeddedNode, namespace: str, how: str) -> None:
-    with suppress(ImportError):  # the start does more beside a server, which other tests may or may not have imported
+    # Always import uvicorn, because a start does more work if it is loaded, and other tests may have loaded it.
+    with suppress(ImportError):
         import_module("uvicorn")
 
     def is_stopped() -> bool:

@@ -146,7 +146,8 @@ def test_reader_never_sees_part_of_a_txn_or_a_revision_before_its_changes(client
             seen.add((cache.revision > before, "".join(key[-1] for key in cache)))
             seen.add((view.revision > before, "".join(instance.id for instance in view.instances)))
 
-        call(sys.setprofile, read)  # at each call and return, where another thread could take over
+        # Read at every function call and return, since another thread could run at each of these points.
+        call(sys.setprofile, read)
         try:
             client.txn(then=[Delete("services/web/a"), Put("services/web/b", {"address": "b:1"})])
             until(lambda: min(cache.revision, view.revision) > before)

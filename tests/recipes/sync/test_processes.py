@@ -66,7 +66,8 @@ def test_ctrl_c_on_a_blocking_script_leaves_only_an_unreleased_lock(client: Clie
             process.kill()
         assert process.returncode == -signal.SIGINT, errors
         assert errors.rstrip().endswith("KeyboardInterrupt"), errors
-        if where == "holding":  # Any thread may rely on that lock, so it is left to expire.
+        # The exit leaves a held lock to expire, because another thread might still rely on it.
+        if where == "holding":
             client.revoke_lease(Lock(client, "mine").holder().lease_id)
         assert [item.key for item in client.range("", prefix=True)] == [held.key, "started"]
         assert set(client.leases()) - before == {held.session.lease_id}

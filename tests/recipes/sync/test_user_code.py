@@ -166,7 +166,8 @@ def test_config_change_during_a_slow_validation_is_applied_after_it(client: Clie
 
     def overtake(size: int) -> None:
         assert entered.acquire(timeout=SECONDS)
-        revision = client.put("app", {"size": size}).revision  # other calls go on meanwhile
+        # Other calls still work while the validator is blocked.
+        revision = client.put("app", {"size": size}).revision
         until(lambda: config._inner._mirror.revision >= revision)
         go_on.release()
 

@@ -127,8 +127,8 @@ class _Recorder:
         return self._role(_owner(client._core.channel)).uses[client.namespace]
 
     def _declare(self, client: Any, kind: str, names: Iterable[str]) -> None:
-        # A recipe must not rely on the grants of the recipes that it is built from. A view is no such part: whichever
-        # code opens it, the application has named the service.
+        # Record only the recipes that the application creates, because a recipe must not rely on the grants of those
+        # that it is built from. A discovery view always counts, since the application has named its service.
         is_part = any(not function.startswith("recipes.ctl.") for function in _library_stack())
         if kind == "discovery" or not is_part:
             self._uses(client).update(RecipeUse(kind, name) for name in names)

@@ -49,7 +49,8 @@ SIDES = {
     ),
     Side("topic", "broadcast"): (
         r"recipes\.pubsub\.subscriber:",
-        # A member also has the grant for its own group. Tests call the excluded modules without a member.
+        # A group's member also needs the grant for its own group. The excluded modules are those that tests call
+        # without a member.
         r"recipes\.pubsub\.consumer_group\.(?!admin|losses|layout|creation|resharding)",
     ),
 }

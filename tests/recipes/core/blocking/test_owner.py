@@ -20,7 +20,8 @@ def test_thread_that_threading_did_not_start_is_running_only_until_it_ends() -> 
         owners.put(blocking_caller())
         may_end.get(timeout=SECONDS_MAX)
 
-    for _ in range(2):  # The second thread usually gets the ident of the first, and with it the same object.
+    # Run twice, because the second thread usually reuses the ident of the first, and so gets the same owner object.
+    for _ in range(2):
         _thread.start_new_thread(hold, ())
         owner = owners.get(timeout=SECONDS_MAX)
         assert is_running(owner)

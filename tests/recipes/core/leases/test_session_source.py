@@ -80,7 +80,8 @@ async def test_denied_request_is_retried_if_it_fails_while_the_shares_move_to_a_
     replacing = asyncio.create_task(shared._replace(shared.current, denied))
     await is_moving.wait()
     recovering = asyncio.create_task(source.recover(denied))
-    await eventually(lambda: shared._check is not None and shared._check.done())  # it finds the new lease healthy
+    # Wait for the check that the recovery starts, which finds the new lease healthy.
+    await eventually(lambda: shared._check is not None and shared._check.done())
     may_move.set()
     is_retried, _ = await asyncio.gather(recovering, replacing)
     await shared.close()

@@ -123,7 +123,8 @@ def test_view_warns_after_its_event_loop_has_ended(
 def test_view_warns_after_its_event_loop_was_closed_without_a_shutdown(
     endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def work() -> object:  # It runs in a child, because it leaves tasks and a socket behind.
+    # This function runs in a child process, because it leaks tasks and a socket.
+    def work() -> object:
         loop = asyncio.new_event_loop()
         view = loop.run_until_complete(SETTINGS.create(recipes, recipes.Client(endpoint, namespace=namespace)).open())
         while_idle = view.stale_seconds

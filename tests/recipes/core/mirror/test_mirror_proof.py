@@ -147,9 +147,8 @@ async def test_mirrors_converge_on_another_history_and_unaffected_ones_keep_thei
     server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0.2)
-    monkeypatch.setattr(
-        StoreIdentity, "check", AsyncMock(return_value=StoreChange.NONE)
-    )  # It would notice most cases first.
+    # Disable the check for a replaced store, which would detect most cases before the mirrors do.
+    monkeypatch.setattr(StoreIdentity, "check", AsyncMock(return_value=StoreChange.NONE))
     reconnected = REVISIONS - 3
     pairs = [pair_of_histories(Random(seed), reconnected) for seed in range(60)]
     old_histories, new_histories = map(list, zip(*pairs, strict=True))

@@ -131,7 +131,7 @@ async def scene(kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch) -
     assert problems(client) == []
 
 
-# Listing and watching
+# Tests of listing and watching a prefix.
 
 
 async def test_first_report_has_the_initial_state_even_if_it_is_empty(scene: Scene) -> None:
@@ -291,7 +291,7 @@ async def test_reset_mirror_starts_from_nothing(scene: Scene) -> None:
     assert scene.calls == [[("a", None, "1", revision)]]
 
 
-# Outages
+# Tests of outages.
 
 
 async def test_only_changes_during_an_outage_count_as_missed(scene: Scene) -> None:
@@ -495,7 +495,7 @@ async def test_store_that_is_replaced_before_the_watch_starts_is_noticed(
             await mirror.close()
 
 
-# Rejections
+# Tests of requests that the server rejects.
 
 
 @pytest.mark.parametrize("rejected", ["watch", "listing"])
@@ -609,7 +609,7 @@ async def test_rejected_verification_is_repeated(scene: Scene, monkeypatch: pyte
     await eventually(scene.names)
 
 
-# Rollbacks
+# Tests of a store that was rolled back to an earlier state.
 
 
 @asynccontextmanager
@@ -672,7 +672,7 @@ async def test_full_comparison_of_a_correct_mirror_takes_one_request_and_keeps_i
         assert watches(scene.client) == before
 
 
-# Starting from a cache
+# Tests of starting from a cache file.
 
 
 async def test_cache_is_ignored_if_the_cluster_responds(scene: Scene) -> None:
@@ -722,7 +722,7 @@ async def test_start_during_a_known_outage_does_not_wait_for_a_response(scene: S
     assert starting.done()
 
 
-# Forks
+# Tests of mirrors in a forked child.
 
 
 async def test_read_notices_a_fork_that_ran_no_hooks(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -750,7 +750,8 @@ async def test_forked_child_resumes_although_its_parents_connection_was_closed(
     mirror = await scene.start(**VIEW)
     core = scene.client._core
     await core.watches.close()
-    core.watches = WatchHub(core.channel)  # A service's client has a hub for each event loop.
+    # Replace the watch hub, because a service's client creates a new one for each event loop.
+    core.watches = WatchHub(core.channel)
     simulate_fork(scene.client, monkeypatch, Mirror)
     await scene.write(a="1")
     mirror.wake()
@@ -764,7 +765,8 @@ async def test_changes_since_a_fork_count_as_missed_only_if_the_parent_was_cut_o
     mirror = await scene.start()
     if was_stale:
         mirror.on_interrupted()
-    for _ in range(2):  # A daemon forks twice.
+    # Fork twice, as a process does when it daemonizes.
+    for _ in range(2):
         simulate_fork(scene.client, monkeypatch, Mirror)
     await scene.reaches(await scene.write(a="1"))
     await watching(scene.client)

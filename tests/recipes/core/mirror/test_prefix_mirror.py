@@ -45,12 +45,14 @@ async def test_resumed_mirror_of_a_busy_prefix_finds_a_key_that_its_watch_missed
     await kv.put("mirrored/missed", "value")
     mirror = BusyMirror(kv)
     await mirror.start()
-    async with kv.watch("other"), asyncio.timeout(SECONDS):  # the mirror's watch runs too: same stream, older
+    # Once this watch has started, so has the mirror's, which was requested earlier on the same stream.
+    async with kv.watch("other"), asyncio.timeout(SECONDS):
         mirror.state.clear()
         kv._core.channel.drop()
         await mirror.checked.wait()
         assert kv.namespace + b"mirrored/missed" in mirror.state
-        while mirror.state[kv.namespace + b"mirrored/busy"].version < 2:  # written during the second listing
+        # Wait for the write that was made during the second listing.
+        while mirror.state[kv.namespace + b"mirrored/busy"].version < 2:
             mirror.changed.clear()
             await mirror.changed.wait()
     await mirror.close()

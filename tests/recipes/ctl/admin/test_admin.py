@@ -387,7 +387,8 @@ async def test_kvctl_queue_retry_requeues_dead_letters(kv: Client, kvctl: Kvctl)
     assert [item.text for item in await queue.dead_letters()] == ["a"]
     assert await kvctl("queue", "retry", "mail") == "mail: 1 put back\n"
     assert (await queue.stats()).ready == 3
-    assert await kvctl("queue", "re", "-w", "json") == "[]\n"  # a queue's name, no command's beginning
+    # "re" is taken as a queue's name, and not as an abbreviation of a subcommand.
+    assert await kvctl("queue", "re", "-w", "json") == "[]\n"
     assert "requires a queue name" in await kvctl("queue", "retry", code=128)
 
 

@@ -38,7 +38,8 @@ async def test_skip_and_pause_survive_a_compaction(kv, connect, monkeypatch):
     topic = Topic(kv, "orders")
     await topic.publish("a")
     async with topic.consume("billing", shards=1, ttl=600) as member:
-        delivery = await member.next()  # the skip waits until this is settled
+        # The skip below has to wait until this delivery is settled.
+        delivery = await member.next()
         compact_after_requests(operator, kv, monkeypatch)
         assert await pause_group(operator, TopicKeys("orders"), "billing") is None
         skipped = await skip_message(operator, TopicKeys("orders"), "billing", delivery.message.id)

@@ -108,7 +108,8 @@ async def test_config_store_stops_listing_rejections_once_a_newer_version_is_sto
         bad = await store.publish('{"pool_size": 0}')
         await config.wait_refused(timeout=SECONDS)
         assert [refusal.version for refusal in await store.wait_refusals(bad, seconds=SECONDS)] == [bad]
-        await kv.put("c", '{"pool_size": 3}')  # with another tool, which removes nothing
+        # A plain put, as another tool would make, does not delete the rejection reports.
+        await kv.put("c", '{"pool_size": 3}')
         assert await store.refusals() == []
 
 
@@ -213,7 +214,8 @@ class Pool(pydantic.BaseModel):
 async def test_kvctl_config_set_on_a_new_key_warns_only_if_some_fields_are_left_unset(
     kv: Client, endpoint: str, namespace: str, fields: list[str], warns: bool
 ) -> None:
-    await kv.put("c@schema", Pool.model_json_schema())  # it does not describe presets
+    # This plain JSON schema lacks the description of presets that the library adds.
+    await kv.put("c@schema", Pool.model_json_schema())
     options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=0s"]
     _, err = await both_outputs("config", "set", "c", *fields, *options)
     assert ("c was not stored before" in err) is warns

@@ -82,7 +82,8 @@ async def test_cron_job_is_listed_before_its_first_run_and_after_its_last_worker
     assert " ".join(row.split()) == f"report no worker {LEAP_DAY} Europe/Berlin - - - default"
     assert "job 'report' has no worker" in await kvctl("cron", "trigger", "report", code=1)
     assert "there is no job 'reprot'" in await kvctl("cron", "trigger", "reprot", code=1)
-    async with make(lambda: None):  # a deploy changes the zone
+    # Simulate a deploy that changes the job's time zone.
+    async with make(lambda: None):
 
         async def is_replaced() -> bool:
             return [item.json()["zone"] for item in await kv.range("fires.schedule/", prefix=True)] == ["UTC"]
@@ -195,7 +196,8 @@ async def test_manual_cron_trigger_during_a_run_skips_waits_or_starts_as_the_ove
         finally:
             may_end.set()
         await reach(kv, *after)
-    await asyncio.to_thread(revoke_all, endpoint)  # the lease of a request that had to wait
+    # A trigger that had to wait leaves a lease, which would outlast the test.
+    await asyncio.to_thread(revoke_all, endpoint)
 
 
 @pytest.mark.parametrize("request_with", [b"/triggers/2", b"fires.claims/report/2"], ids=["request", "claim"])
@@ -271,7 +273,8 @@ async def test_kvctl_cron_lists_triggers_and_deletes_stored_schedules(kv: Client
     for name in ("user-7", "zz"):
         await kvctl("cron", "delete", f"sync/{name}")
     assert not await kv.range("queues.schedules/", prefix=True)
-    await asyncio.to_thread(revoke_all, endpoint)  # the lease of the dead letters
+    # The lease of the dead letters would outlast the test.
+    await asyncio.to_thread(revoke_all, endpoint)
 
 
 WORKER = f"""

@@ -69,7 +69,8 @@ async def test_config_list_shows_each_config_key_as_document_or_tree(kv: Client,
 @pytest.mark.asyncio
 async def test_kvctl_locks_omits_the_keys_of_other_recipes(kv: Client, namespace: str, kvctl: Kvctl) -> None:  # noqa: F811
     svc = Service("shop", namespace=namespace, ttl=600)
-    svc._connection.override(kv._core.config)  # for its long timeout
+    # Reuse the settings of the test's client, which has a long timeout.
+    svc._connection.override(kv._core.config)
     handled, leads = asyncio.Event(), asyncio.Event()
 
     @svc.task

@@ -279,7 +279,8 @@ async def test_handlers_that_regularly_run_for_minutes_are_no_problem(
             while recorded and running:
                 running.pop().set()
             await eventually(lambda: len(running) == 2)
-            if recorded:  # the call that follows a long one is recorded from its start
+            # After a long call, the handler's next call is recorded as soon as it starts.
+            if recorded:
                 await eventually(is_recorded)
             clock.now += 60 * duration
             checked.clear()

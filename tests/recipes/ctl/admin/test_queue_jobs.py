@@ -172,7 +172,8 @@ async def test_kvctl_queue_cancel_stops_a_running_task_and_fails_for_a_missing_j
         assert "was running, and is removed" in await kvctl("queue", "cancel", "shop.export", running)
         await eventually(lambda: events == ["started", "ended"])
     assert "leaves no record" in await kvctl("queue", "cancel", "shop.export", running, code=1)
-    revoke_all(endpoint)  # the receipts would outlast the test
+    # The lease of the cancellation receipts would outlast the test.
+    revoke_all(endpoint)
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,8 @@ class Folder:
 
     def kvctl(self, line: str, code: int = 0, stdin: io.BytesIO | None = None, screen: io.BytesIO | None = None) -> str:
         screen = screen or io.BytesIO()
-        line = line.replace("@", self.prefix).replace(os.sep, "/")  # shlex would drop the backslashes of a path
+        # Use forward slashes, because shlex would drop the backslashes of a Windows path.
+        line = line.replace("@", self.prefix).replace(os.sep, "/")
         words = [*shlex.split(line), "--endpoints", self.endpoint, "--command-timeout=60s"]
         assert main([*words, "--dial-timeout=60s"], stdin or io.BytesIO(), screen, screen, {}) == code, (
             screen.getvalue()
@@ -80,7 +81,8 @@ def server(request: pytest.FixtureRequest) -> Iterator[EmbeddedNode | GenuineEtc
 
 @pytest.fixture
 def folder(server: EmbeddedNode | GenuineEtcd, namespace: str) -> Iterator[Folder]:
-    if isinstance(server, GenuineEtcd) and server.returncode is not None:  # 3.5.1 dies of a cancelled txn of reads
+    # Restart etcd if an earlier test has crashed it: 3.5.1 panics when a read-only txn is cancelled.
+    if isinstance(server, GenuineEtcd) and server.returncode is not None:
         server.start()
     with Client(server.endpoint, namespace=namespace, timeout=60) as kv:
         yield Folder(server.endpoint, namespace, kv)
@@ -217,7 +219,8 @@ def test_undelete_shows_progress_and_can_resume_after_ctrl_c(folder: Folder, mon
     folder.put(x="x" * 900_000, y="y" * 900_000)
     whole = folder.state()
     revision = folder.wipe()
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs inherit "ignore"
+    # Install the default handler, because a test run in the background inherits an ignored SIGINT.
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         said = folder.kvctl("undelete @ --last-change -y", 130, screen=Screen())
     finally:

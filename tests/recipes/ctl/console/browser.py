@@ -127,7 +127,7 @@ class Browser:
         """Wait until the page that the body leads to is there, and its scripts have run."""
         self.driver.execute_script(MARK_PAGE)
         yield
-        # While one document takes the place of another, scripts fail in several ways.
+        # While the browser replaces the document, scripts can fail with several kinds of WebDriverException.
         self._until(lambda: self.driver.execute_script(IS_NEW_PAGE), "no new page", WebDriverException)
 
     def click(self, text: str, *, within: str = "main") -> None:
@@ -192,10 +192,12 @@ def start(*more_flags: str) -> Iterator[Browser]:
         for flag in (*FLAGS, *more_flags, f"--user-data-dir={Path(profile)}"):
             options.add_argument(flag)
         if hasattr(os, "geteuid") and os.geteuid() == 0:
-            options.add_argument("--no-sandbox")  # Chromium does not start as root with it
+            # Chromium refuses to start as root with its sandbox enabled.
+            options.add_argument("--no-sandbox")
         chrome = webdriver.Chrome(options=options, service=Service(driver))
         try:
-            chrome.implicitly_wait(SECONDS_MAX)  # what is looked for may be on its way
+            # Make each lookup wait for elements that have not appeared yet.
+            chrome.implicitly_wait(SECONDS_MAX)
             yield Browser(chrome)
         finally:
             chrome.quit()

@@ -144,7 +144,8 @@ def main() -> None:
     server = GenuineEtcd(release=newest(), args=["--unsafe-no-fsync"]) if options.etcd else NodeProcess()
     with server:
         asyncio.run(fill(server.endpoint))
-        time.sleep(5)  # what the load left behind settles
+        # Let the server finish the background work that the load has caused.
+        time.sleep(5)
         before = stalls(server)
         time.sleep(WATCHED_SECONDS)
         print(f"stalls in {WATCHED_SECONDS:.0f} s without the console: {stalls(server) - before:.0f}")

@@ -92,7 +92,8 @@ def test_console_pages_update_live_and_keys_can_be_edited_in_a_browser(
     browser.click("app")
     browser.see("JSON", '"size": 4')
     with browser.comes('"size": 5'):
-        store.put(f"{namespace}app", '{"size": 5}')  # by somebody else, while the page is open
+        # Another client changes the key while the page is open.
+        store.put(f"{namespace}app", '{"size": 5}')
     with browser.comes("second key"):
         store.put(f"{namespace}second key", "x")
     browser.click("Edit")
@@ -177,7 +178,8 @@ def test_console_pages_escape_hostile_html_and_do_not_overflow_the_viewport(
         "/users",
     ):
         browser.open(url + path, width=PHONE)
-        if path in (f"/?{inside}", f"/locks?{inside}", f"/configurations?{inside}"):  # these come from a watch
+        # These pages get their content from a watch, so the test has to wait for it.
+        if path in (f"/?{inside}", f"/locks?{inside}", f"/configurations?{inside}"):
             browser.see("<img src=x")
         if path not in ("/", "/members", "/users"):
             assert "<img src=x" in browser.driver.page_source.replace("&lt;", "<"), path

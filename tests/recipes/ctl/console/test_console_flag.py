@@ -44,7 +44,8 @@ def get(address: str, path: str) -> tuple[int, str]:
 
 def is_there(address: str) -> bool:
     try:
-        get(address, "/static/console.css")  # needs no node
+        # A static file is served even if the store is unavailable.
+        get(address, "/static/console.css")
     except (OSError, http.client.HTTPException):
         return False
     return True

@@ -102,7 +102,8 @@ def test_consumer_group_with_no_members_and_a_small_lag_triggers_a_warning_only_
         (10, 25, SpaceReport(100), 1),
         (5000, 1, SpaceReport(100), 500),
         (5000, 95, SpaceReport(100, is_auto=True, compacts_under_pressure=True), 0),
-        (5000, 75, None, 0),  # behind a proxy, a default kvserver looks like this
+        # Behind a proxy there is no space report, and a default kvserver can reach this usage.
+        (5000, 75, None, 0),
         (5000, 80, None, 500),
     ],
 )
@@ -121,8 +122,8 @@ RESTORED = 10**13
         (5000, 1, SpaceReport(100, restore_revision=RESTORED), RESTORED + 500),
         (50, 25, SpaceReport(100, restore_revision=RESTORED), RESTORED + 5),
         (10, 1, SpaceReport(100, restore_revision=RESTORED), 0),
-        (0, 90, SpaceReport(100, restore_revision=RESTORED), 0),  # the restore has just compacted everything
-        (5000, 1, SpaceReport(100), RESTORED + 2000),  # etcd does not report the restore
+        (0, 90, SpaceReport(100, restore_revision=RESTORED), 0),  # The restore has just compacted the store.
+        (5000, 1, SpaceReport(100), RESTORED + 2000),  # etcd does not report the revision of a restore.
         (10, 1, SpaceReport(100), 0),
         (5000, 80, None, RESTORED + 2000),
     ],

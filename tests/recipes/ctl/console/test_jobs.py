@@ -72,7 +72,8 @@ async def test_job_page_escapes_the_traceback_and_cancels_after_confirmation(
     assert "Job 7 was waiting, and is removed" in ann.text
     await ann.get(path)
     assert "a finished or cancelled job leaves no record" in ann.text
-    revoke_all(endpoint)  # the receipt would outlast the test
+    # The lease of the cancellation's receipt would outlast the test.
+    revoke_all(endpoint)
 
 
 async def test_job_page_finds_an_id_that_has_spaces_or_is_pasted_with_them(

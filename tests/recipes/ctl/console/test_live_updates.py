@@ -57,7 +57,8 @@ async def test_live_updating_console_page_reports_a_cluster_outage_immediately(
             assert "regions" in await anext(changes)
             monitor.outage.set()
             assert await anext(changes) == {"problem": "the cluster is unreachable"}
-            assert "regions" in await anext(changes)  # it did answer after all
+            # The outage was only simulated, so the next read succeeds and the page recovers.
+            assert "regions" in await anext(changes)
     finally:
         await visitors.close()
 

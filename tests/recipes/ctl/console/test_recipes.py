@@ -97,7 +97,8 @@ async def test_console_pages_list_the_namespaces_that_applications_use(
     endpoint: str, ann: FormClient, look: Open
 ) -> None:
     async with (
-        Client(endpoint, namespace="0-shop/", timeout=SECONDS) as shop,  # pages name the first ones of all tests'
+        # Pages list only the first few namespaces, so this name must sort before those of other tests.
+        Client(endpoint, namespace="0-shop/", timeout=SECONDS) as shop,
         Registry(shop).register("web", "10.0.0.5:80", ttl=600),
         Lock(shop, "jobs/nightly", ttl=600),
         Election(shop, "scheduler", ttl=600).lead("ann"),
@@ -151,7 +152,8 @@ async def test_console_drains_and_undrains_a_service_instance(kv: Client, ann: F
         await registration.update(metadata={"zone": "eu"}, timeout=SECONDS)
         deleted = await kv.delete("services/web/a")
         async with kv.watch("services/web/a", start_revision=deleted.revision + 1) as changes:
-            await changes.next(SECONDS)  # the instance puts its record back
+            # Wait until the instance has written its record again.
+            await changes.next(SECONDS)
         (stored,) = await instances(kv, "web")
         assert stored.instance is not None
         assert (stored.instance.status, stored.instance.metadata["zone"]) == (Status.DRAINING, "eu")
@@ -310,7 +312,8 @@ async def test_console_config_page_shows_a_rejected_version_beside_the_version_s
         await eventually(store.refusals)
         (refusal,) = await store.refusals()
         monkeypatch.setattr(reports, "os", SimpleNamespace(getpid=lambda: 1))
-        async with HotConfig(kv, "config/app", model=dict[str, int], instance="web"):  # on the same host
+        # Start a second process with the same instance name. The patch above gives it another PID.
+        async with HotConfig(kv, "config/app", model=dict[str, int], instance="web"):
             await eventually(lambda: kv.get("config/app@refused/web/1"))
     page = await look("/configurations", key="config/app")
     assert f"Rejected by 2 processes. Version {refusal.version} was stored" in page

@@ -115,7 +115,8 @@ async def test_config_secret_appears_in_no_kvctl_output_console_page_or_log(
     async def config(command: str, *words: object, stdin: str = "", code: int = 0) -> str:
         return await operator.kvctl("config", command, key, *words, *["--tree"] * bool(tree), stdin=stdin, code=code)
 
-    first = await store.publish(document("first"))  # before any schema exists
+    # This version is published before any schema marks the secret fields.
+    first = await store.publish(document("first"))
     async with HotConfig(kv, key, model=Settings, tree=bool(tree)) as app:
         await eventually(lambda: kv.get(f"{key}@schema"))
         assert "<secret, changed>" in await config("publish", "--wait=0", stdin=document("second"))
@@ -128,7 +129,7 @@ async def test_config_secret_appears_in_no_kvctl_output_console_page_or_log(
         await eventually(store.refusals)
         await config("stage", "--label=zone=none", "--wait=0", stdin=document("canary"))
 
-    # An instance of an earlier release reports its validator's text as is.
+    # Simulate an older report, which contains the validator's message without redaction.
     report = {"version": rejected, "reason": f"bad {PASSWORD}-rejected", "when": "2026-01-01T00:00:00+00:00"}
     await kv.put(f"{key}@refused/0-old", json.dumps(report))
     for format in ("simple", "json", "table"):
@@ -155,7 +156,8 @@ async def test_config_secret_appears_in_no_kvctl_output_console_page_or_log(
 
     for prefix in (namespace, stored_at):
         assert "<secret" in await operator.kvctl("snapshot", "diff", tmp_path / "old.db", prefix)
-    deleted = (await kv.delete("", prefix=True)).revision  # with the schema and the history
+    # This also deletes the schema and the history, which mark the secret fields.
+    deleted = (await kv.delete("", prefix=True)).revision
     for prefix in (namespace, stored_at):
         assert "<secret>" in await operator.kvctl("snapshot", "diff", tmp_path / "old.db", prefix)
         for source in ([], ["--rev", rejected], ["--from", tmp_path / "old.db"]):
@@ -172,7 +174,8 @@ async def test_config_field_stays_redacted_if_any_earlier_version_marked_it_secr
     kv: Client, operator: Operator
 ) -> None:
     await ConfigStore(kv, "app", secrets=[("pin",)]).publish({"pin": "old"})
-    for number in range(12):  # more than a page of the history
+    # Publish more versions than fit into one page of the history.
+    for number in range(12):
         await ConfigStore(kv, "app", secrets=[]).publish({"pin": f"{PASSWORD}-{number}"})
     assert "<secret>" in await operator.kvctl("config", "get", "app")
     assert "<secret>" in await operator.page("/keys", key=operator.namespace + "app")

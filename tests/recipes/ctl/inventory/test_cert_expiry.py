@@ -39,7 +39,8 @@ async def test_certificate_and_page_are_each_read_if_available(tmp_path: Path, h
     pair = authority.server(days=5)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pair.cert, pair.key)
-    with TemporaryDirectory() as directory:  # tmp_path may be too long for a socket
+    # tmp_path may be too long for the path of a Unix socket.
+    with TemporaryDirectory() as directory:
         if is_file:
             endpoint = SocketFile("localhost", 0, has_tls, f"{directory}/s")
             server = await asyncio.start_unix_server(respond, endpoint.path, ssl=context if has_tls else None)

@@ -78,7 +78,7 @@ async def revoke_history(secured: CertificateCluster, account: Account, key: str
     await secured.root.kvctl("role", "revoke-permission", account.name, history, "--prefix")
 
 
-# Settings
+# Tests of reading settings with a certificate's role.
 
 
 async def publish_rejected_version(secured: CertificateCluster) -> None:
@@ -139,7 +139,7 @@ async def test_older_role_starts_without_a_warning_if_nothing_is_rejected(secure
     assert await price_at_start(shop, **options) == price
 
 
-# The plan
+# Tests of the deploy plan.
 
 
 async def plan(account: Account, *flags: str, code: int, name: str = "shop") -> dict[str, Any]:
@@ -222,7 +222,7 @@ async def test_plan_of_a_renamed_service_reports_that_the_role_of_its_old_name_i
     assert finding["effect"] == "it lacks permissions for: problems shop"
 
 
-# The list commands and the console
+# Tests of the list commands and the console.
 
 
 async def add_payroll(secured: CertificateCluster) -> Account:
@@ -330,7 +330,7 @@ async def test_service_without_handlers_lists_its_workers_with_the_documented_gr
         await eventually(program.workers)
 
 
-# Producers
+# Tests of services that only enqueue or publish.
 
 
 async def add_producer(secured: CertificateCluster, *further: RecipeUse) -> tuple[Service, Any]:
@@ -387,7 +387,7 @@ async def test_producer_cancel_that_races_with_a_claim_is_denied_and_leaves_the_
     assert await ship.status(job_id) is None
 
 
-# Leases, child processes and inboxes
+# Tests of leases, child processes and inboxes.
 
 
 @pytest.mark.only_warnings

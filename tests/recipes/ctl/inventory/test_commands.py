@@ -175,7 +175,8 @@ def test_kvctl_metrics_scrapes_do_not_read_the_store(shop: str) -> None:
             until(lambda: "\nrecipes_up 1" in fetch(url))
             before = reads()
             assert all(ITEMS in fetch(url) for _ in range(50))
-            assert reads() - before < 25  # each client reads a key once, to know its store again
+            # A few reads are expected, because each client reads one key to be able to recognize its store later.
+            assert reads() - before < 25
         finally:
             terminate(process)
     assert process.returncode == 0

@@ -77,7 +77,8 @@ def test_group_is_retrying_while_its_failing_message_is_only_in_memory(endpoint,
         topic.publish("a")
         with topic.consume("billing", shards=1) as member:
             member.next(timeout=60).nack("no table", delay=3600)
-            kv.delete("topics/orders/", prefix=True)  # as an expiry does
+            # Delete the messages, as their expiry would.
+            kv.delete("topics/orders/", prefix=True)
             [row] = json.loads(kvctl(endpoint, "topics", "orders", "-w", "json", "--namespace", namespace)[0])
     assert (row["waiting"], row["failing"], row["state"], row["oldest_seconds"]) == (0, 1, "retrying", None)
 

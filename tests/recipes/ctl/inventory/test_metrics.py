@@ -79,7 +79,8 @@ async def test_queue_metrics_count_items_by_state(kv: Client, exported: Exported
     await queue.put("tomorrow", delay=24 * HOUR)
     await queue.put("now")
     await exported.reach("queue_items", 1, 1, 0, 0, prefix=namespace + inner, name="mail")
-    await eventually(lambda: exported.values("queue_oldest_waiting_seconds")[0] >= HOUR)  # once no recount is due
+    # The exporter's clock is an hour ahead, but the age follows it only when no recount of the queue is pending.
+    await eventually(lambda: exported.values("queue_oldest_waiting_seconds")[0] >= HOUR)
     async with queue.consumer(ttl=600) as jobs:
         job = await jobs.claim(timeout=SECONDS)
         await exported.reach("queue_items", 0, 1, 1, 0)
@@ -137,7 +138,8 @@ async def test_group_that_has_never_owned_a_shard_is_stuck(
     await topic.publish("before")
     async with topic.consume("billing", replay=replay):
         pass
-    await kv.delete("topics.groups/orders/billing/shards/", prefix=True)  # the member may have been quick
+    # The member may have taken a shard before it left, so delete any shard records.
+    await kv.delete("topics.groups/orders/billing/shards/", prefix=True)
     await topic.publish("after")
     await exported.reach("group_stuck", 1)
     (group,) = await read_groups(kv, TopicKeys("orders"))

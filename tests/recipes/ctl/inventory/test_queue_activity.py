@@ -25,7 +25,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suff
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queues, "WATCH_SECONDS", 0.01)
-    monkeypatch.setattr(queue_state, "BUSY_SECONDS", 2 * HOUR)  # tests of busy slots lower it
+    # The tests of busy slots lower this threshold again.
+    monkeypatch.setattr(queue_state, "BUSY_SECONDS", 2 * HOUR)
 
 
 async def states(run: Kvctl) -> dict[str, str]:
@@ -50,7 +51,8 @@ async def test_queue_with_ready_items_and_no_consumer_is_reported_as_having_no_w
     assert alerts(exported) == [f"Queue mail of {namespace} has no worker"]
 
     async with mail.consumer(ttl=600) as jobs:
-        await jobs.claim()  # busy, and so not in the wait list
+        # The consumer is now busy, so it is not in the queue's list of waiting consumers.
+        await jobs.claim()
         await exported.reach("queue_without_worker", 0, 0)
         assert await states(kvctl) == {"later": "ok", "mail": "ok"}
         assert alerts(exported) == []
@@ -88,7 +90,8 @@ async def test_queue_is_not_reported_as_having_no_worker_while_its_consumer_is_b
         assert (await reading)["mail"].no_worker is None
         await exported.reach("queue_items", 1, state="in_work")
         before_release = time.time()
-    await exported.reach("queue_without_worker", 1)  # an hour later
+    # The exporter's clock is an hour ahead, so it sees an hour without a worker.
+    await exported.reach("queue_without_worker", 1)
     assert [state.no_worker for state in states_in(exported.survey.catalog, before_release + 1).values()] == [None]
 
 
@@ -100,7 +103,8 @@ async def test_queue_whose_service_runs_another_task_waits_for_the_process_limit
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     svc = Service("shop", namespace=namespace, ttl=600, concurrency=1)
-    svc._connection.override(kv._core.config)  # for its long timeout
+    # Reuse the settings of the test's client, which has a long timeout.
+    svc._connection.override(kv._core.config)
     started, proceed = asyncio.Event(), asyncio.Event()
 
     @svc.task
@@ -130,7 +134,8 @@ async def test_queue_whose_service_runs_another_task_waits_for_the_process_limit
             assert re.search(
                 r"all slots busy: job \S+ of shop.slow has run .*the service's concurrency \(now 1\)$", row
             )
-            await kv.delete("services.processes/", prefix=True)  # as the end of its lease would
+            # Delete the process's record, as the expiry of its lease would.
+            await kv.delete("services.processes/", prefix=True)
             await exported.reach("queue_without_worker", 0, 1)
         finally:
             proceed.set()
@@ -165,7 +170,8 @@ async def test_queue_is_failing_until_a_job_succeeds(
     await exported.reach("queue_failing", 0)
     monkeypatch.setattr(queues, "WATCH_SECONDS", SECONDS_MAX)
     assert (await kvctl("queue")).endswith("ok, last error: no\\x1b[2J answer\n")
-    async with exporting(endpoint, namespace) as later:  # it has not seen the success
+    # An exporter that starts now has not seen the successful job, and must still report no failure.
+    async with exporting(endpoint, namespace) as later:
         assert later.values("queue_failing") == [0]
 
 
@@ -251,5 +257,6 @@ async def test_no_worker_is_not_blamed_on_a_rename_unless_all_workers_list_what_
     assert await absence() == ("shop", "slow", False)
     await kv.txn(then=worker_of("shop", "02", [other | {"elsewhere": []}]))
     assert await absence() == ("shop", "slow", True)
-    await kv.txn(then=worker_of("shop", "03", [other]))  # as 0.5.0 writes it
+    # Older worker records have no `elsewhere` field.
+    await kv.txn(then=worker_of("shop", "03", [other]))
     assert await absence() == ("shop", "slow", False)

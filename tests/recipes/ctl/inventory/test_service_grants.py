@@ -109,7 +109,8 @@ def test_service_role_grant_is_idempotent_and_never_removes_permissions(cluster:
     cluster.run("role add again")
     cluster.run("role grant-permission again readwrite eu/config/orders")
     first = cluster.run(f"role grant-service again {MODULE}:orders")
-    status = cluster.run("auth status")  # includes the revision of the users and roles
+    # The status includes the auth revision, which any change of a user or role raises.
+    status = cluster.run("auth status")
     assert cluster.run(f"role grant-service again {MODULE}:orders") == first
     assert cluster.run("auth status") == status
     assert "\teu/config/orders\n" in cluster.run("role get again")[0].partition("KV Write:")[2]
@@ -143,7 +144,8 @@ async def test_two_services_run_with_granted_roles_and_cannot_read_each_others_k
         finally:
             assert not denials, app.seen
 
-    importlib.reload(app)  # a service remembers positions and limits of the other cluster
+    # Create the services again, because they remember positions and limits from the other cluster.
+    importlib.reload(app)
     for name, flags in (("orders", "--write orders/"), ("billing", "--enqueue orders.ship")):
         await asyncio.to_thread(cluster.run, f"role grant-service {name} {MODULE}:{name} {flags}")
         await asyncio.to_thread(cluster.add_user, name)

@@ -69,7 +69,8 @@ async def test_undelete_restores_the_records_of_live_workers_only(make, kv: Clie
             await eventually(lambda: read_workers(kv, "mail"))
             before = await read_workers(kv, "shop")
             await kv.delete("services.", prefix=True)
-        await eventually(has_one_lease)  # a stop may leave the revocation to the background
+        # A stopped service may still be revoking its lease in the background.
+        await eventually(has_one_lease)
         screen = io.BytesIO()
         command = ["undelete", f"{namespace}services.", "--yes", "--endpoints", endpoint, "--command-timeout=60s"]
         assert await asyncio.to_thread(main, command, io.BytesIO(), screen, screen, {}) == 0, screen.getvalue()

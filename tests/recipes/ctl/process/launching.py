@@ -39,7 +39,8 @@ def kvctl_command(endpoint: str, *words: str) -> tuple[str, ...]:
 
 def kvctl(endpoint: str, *words: str) -> AbstractAsyncContextManager[Process]:
     """Return kvctl as a process that ignores no signal, however the tests were started."""
-    reset_signals = ("env", "--default-signal") if LINUX else ()  # only GNU env has the option
+    # Only GNU env has this option.
+    reset_signals = ("env", "--default-signal") if LINUX else ()
     return launched(*reset_signals, *kvctl_command(endpoint, *words))
 
 

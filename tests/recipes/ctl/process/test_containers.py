@@ -64,7 +64,8 @@ async def test_kvctl_as_pid_1_reaps_orphans_and_exits_on_sigterm(
         assert len(children_of(init)) == 2
         outer.stdin.close()
         await eventually(lambda: len(children_of(init)) == 1)
-        os.kill(init, signal.SIGTERM)  # for which watch has no handler
+        # The `kvctl watch` command installs no handler for SIGTERM.
+        os.kill(init, signal.SIGTERM)
         assert (await end_of(outer))[0] == 143
 
 
@@ -165,7 +166,8 @@ async def test_kvctl_register_keeps_working_when_its_log_pipe_is_full(
 
 def test_lease_keep_alive_renews_while_its_output_is_stalled(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     source, sink = full_pipe()
-    os.set_blocking(sink, False)  # so that a write fails the test instead of hanging it
+    # The pipe is non-blocking, so that a write fails the test instead of hanging it.
+    os.set_blocking(sink, False)
     ttls = [1, 1, 0]
 
     def renew(*_: object) -> LeaseKeepAliveResponse:

@@ -91,7 +91,8 @@ async def test_cron_job_whose_runner_was_killed_is_reported_and_retried_only_wit
             await complaint(second, "ahead of the servers' time")
             first.kill()
             await end_of(first)
-            await kv.delete("fires.claims/", prefix=True)  # as the end of the lease would
+            # Delete the killed process's claim, as the expiry of its lease would.
+            await kv.delete("fires.claims/", prefix=True)
             await complaint(second, "is being retried" if retry else f":{first.pid} died")
             run = await reached(kv, "job", "ended" if retry else "given up")
             assert run.process.endswith(f":{(second if retry else first).pid}")

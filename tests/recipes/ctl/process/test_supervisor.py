@@ -82,7 +82,8 @@ async def test_supervised_program_inherits_no_blocked_signals_or_descriptors(
     await programs.run(["grep", "SigBlk", "/proc/self/status"])
     assert int(out.getvalue().split()[1], 16) == 0
     listed = await programs.run(["ls", "-l", "/proc/self/fd/"], tail_bytes=9999)
-    assert listed.tail.count(b"(deleted)") == 1  # its input, a file without a name
+    # The only deleted file that the program has open is its standard input, an unnamed temporary file.
+    assert listed.tail.count(b"(deleted)") == 1
     assert (await programs.run(["sh", "-c", "kill -PIPE $$"])).code == 128 + signal.SIGPIPE
 
 

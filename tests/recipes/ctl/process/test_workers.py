@@ -160,11 +160,12 @@ async def test_kvctl_worker_terminates_its_program_when_its_lease_is_revoked_and
     endpoint: str, kv: Client, side: Side
 ) -> None:
     await side.put("a")
-    async with kvctl(endpoint, *side.works, "--ttl=12", *OBEYS) as worker:  # the next renewal finds the loss
+    # The TTL is short because the worker notices the revocation only at its next renewal.
+    async with kvctl(endpoint, *side.works, "--ttl=12", *OBEYS) as worker:
         first = int(await line_of(worker))
         for lease in {item.lease_id for item in await kv.range("", prefix=True) if "/claims/" in item.key}:
             await kv.revoke_lease(lease)
-        # A revoked lease allows an overlap, so the lines may come in either order.
+        # After a revocation the second run may start before the first has ended, so the lines come in either order.
         second, said = sorted([await line_of(worker), await line_of(worker)])
         assert (said, int(second) != first) == ("term", True)
 

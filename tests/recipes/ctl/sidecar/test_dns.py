@@ -153,7 +153,8 @@ def test_kvctl_dns_resolves_instance_host_names_to_addresses(tmp_path: Path) -> 
     ):
         port = daemons.name_server()
         assert addresses(port, "db.service.kv") == []
-        kv.put("services/db/a", record("127.1:80"))  # a name to us, which the system resolves without a query
+        # kvctl treats "127.1" as a host name, and the system resolves it without a DNS query.
+        kv.put("services/db/a", record("127.1:80"))
         until(lambda: addresses(port, "db.service.kv") == ["127.0.0.1"])
 
 

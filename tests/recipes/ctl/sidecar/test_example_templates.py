@@ -41,7 +41,8 @@ auth_file = users
 @pytest.fixture
 def site() -> Iterator[tuple[Client, Daemons]]:
     with tempfile.TemporaryDirectory() as folder, EmbeddedNode() as node:
-        os.chmod(folder, 0o755)  # pgbouncer does not run as root
+        # pgbouncer refuses to run as root, so another user must be able to read the folder.
+        os.chmod(folder, 0o755)
         with Client(node.endpoint, timeout=SECONDS) as kv, Daemons(Path(folder), node.endpoint) as daemons:
             yield kv, daemons
 
@@ -80,7 +81,8 @@ def test_haproxy_template_routes_to_the_current_leader(site: tuple[Client, Daemo
                 connection.request("GET", "/")
                 with connection.getresponse() as response:
                     return int(response.reason) if response.status == 200 else 0
-        except OSError:  # haproxy starts, or has no member that is up
+        except OSError:
+            # haproxy is still starting, or has no healthy backend.
             return 0
 
     def reached(port: int) -> set[int]:
@@ -173,7 +175,8 @@ def test_example_proxy_config_templates_skip_unresolvable_hosts_and_keep_backend
 def test_prometheus_scrapes_the_registered_instances_with_their_labels(site: tuple[Client, Daemons]) -> None:
     kv, daemons = site
     port = free_port()
-    itself = f"127.0.0.1:{port}"  # Prometheus has metrics, so it also stands in for the instances
+    # Prometheus serves metrics itself, so its own address stands in for the instances.
+    itself = f"127.0.0.1:{port}"
     metadata = {"k8s.io/zóne": 'a "b"', "metrics_port": str(port), "metrics_path": "/metrics"}
     shop = {"address": "127.0.0.1:1", "version": "1.2", "tags": ["eu", "blue"], "metadata": metadata}
     kv.put("services/shop/a", json.dumps(shop))

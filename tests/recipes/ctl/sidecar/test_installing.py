@@ -56,7 +56,7 @@ def test_install_works_on_a_file_system_without_locks(target: TargetFile, monkey
 
 def test_lock_file_of_another_user_does_not_block(target: TargetFile, monkeypatch: pytest.MonkeyPatch) -> None:
     installing._sibling(target, "lock").touch()
-    # File modes would not stop a test that runs as root.
+    # The error is mocked, because file modes would not stop a test that runs as root.
     monkeypatch.setattr(file_lock, "try_lock", Mock(side_effect=OSError(errno.EACCES, "permission denied")))
     assert install({target: b"new"}, {}, 0) == [target]
     assert os.listdir(target.destination.parent) == ["a.conf"]

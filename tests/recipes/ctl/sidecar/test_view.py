@@ -87,7 +87,8 @@ async def test_service_discovery_cache_keeps_old_entries_after_a_cluster_wipe_bu
         monkeypatch.setattr(StoreIdentity, "check", after_listing)
         proxy.redirect(nodes[1].endpoint)
         mirror = view._mirrors[SERVICES]
-        if is_listed_early:  # then the second listing shares a record with the first, as that of a backup would
+        # After this early resync, two consecutive listings share a record, as they would after a restore from a backup.
+        if is_listed_early:
             await mirror.resync()
         is_listed.set()
         await eventually(lambda: mirror.relists)

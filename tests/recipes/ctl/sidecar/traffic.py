@@ -79,7 +79,8 @@ def run(folder: Path, *, hurry: bool) -> dict[str, int]:
             return outcomes
 
         def serves() -> bool:
-            with suppress(OSError):  # before the first file, or during a reload
+            # The connection fails before the first configuration file is written, and may fail during a reload.
+            with suppress(OSError):
                 return get(port)[0] == 200
             return False
 
@@ -104,7 +105,8 @@ def run(folder: Path, *, hurry: bool) -> dict[str, int]:
         wait_until_out(stopped)
         upgraded = start()
         until(lambda: attempts(folder)[upgraded.address, True] and len(workers()) == 1)
-        if hurry:  # as the end of the drain would
+        if hurry:
+            # Stop the instance now, instead of waiting for the end of its drain period.
             os.kill(stopped.pid, signal.SIGTERM)
         stopped.kvctl.wait(SECONDS)
 
@@ -113,7 +115,8 @@ def run(folder: Path, *, hurry: bool) -> dict[str, int]:
 
         os.kill(hung.pid, signal.SIGSTOP)
         wait_until_out(hung)
-        if hurry:  # instead of nginx's timeout
+        if hurry:
+            # Resume the instance, instead of waiting for nginx's timeout.
             os.kill(hung.pid, signal.SIGCONT)
         done.set()
         outcomes = sum((client.result() for client in clients), Counter())

@@ -14,7 +14,8 @@ from tests.recipes.leases import revoke_all
 def svc(kv, endpoint, namespace, monkeypatch) -> Iterator[Service]:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
     yield Service("shop", endpoints=endpoint, namespace=namespace, ttl=600)
-    revoke_all(endpoint)  # receipts and dead letters would outlast the test
+    # The leases of receipts and dead letters would outlast the test.
+    revoke_all(endpoint)
 
 
 @pytest.fixture

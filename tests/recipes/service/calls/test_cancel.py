@@ -80,7 +80,8 @@ async def test_cancelled_prefetched_job_never_starts(kv):
         started.append(job.text)
         if job.text == "first":
             assert await cancel.cancel_job(queue._store, prefetched) is CancelResult.INTERRUPTED
-            await cancel.cancel_job(queue._store, job.id)  # its notice arrives after the other one
+            # The worker learns of this cancellation only after that of the prefetched job.
+            await cancel.cancel_job(queue._store, job.id)
             await asyncio.sleep(SECONDS_MAX)
 
     worker = asyncio.create_task(queue.run(handler, prefetch=1))

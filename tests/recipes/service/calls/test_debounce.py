@@ -107,7 +107,8 @@ async def test_debounced_job_waits_for_its_running_predecessor_and_replaces_its_
         older = await jobs.claim()
         newer_id = await debounced.enqueue(2)
         newer = await jobs.claim()
-        assert await take_turn(queue._store, older)  # or a steady stream would keep every job from running
+        # The older job may run although a newer one exists. Otherwise a steady stream of jobs would starve them all.
+        assert await take_turn(queue._store, older)
         assert not await take_turn(queue._store, newer)
         assert (await task.status(newer_id)).attempt == 0
 

@@ -37,7 +37,8 @@ async def test_enqueue_many_queues_tuples_and_dicts_in_order_and_returns_their_i
 @pytest.mark.asyncio
 async def test_enqueue_many_with_a_due_time_keeps_the_order_of_its_batches(kv, svc, monkeypatch):
     at = datetime.now(UTC) + timedelta(hours=1)
-    waits = [100, 0, 0]  # between reading the clock and composing each batch
+    # These are the seconds that pass between reading the clock and composing each batch.
+    waits = [100, 0, 0]
 
     async def clock_before_the_wait(_):
         return datetime.now(UTC).timestamp() - waits.pop(0)

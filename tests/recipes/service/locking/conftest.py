@@ -17,7 +17,8 @@ def make(endpoint, namespace, monkeypatch):
     yield make
     # A spare lease that outlived its server would log warnings during a later test.
     for svc in services:
-        svc._connection.override(None)  # closes its connections
+        # This closes the service's connections.
+        svc._connection.override(None)
 
 
 @pytest.fixture

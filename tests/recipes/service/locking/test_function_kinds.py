@@ -22,7 +22,8 @@ UNLOCKED = "coroutine would run unlocked"
 NOT_AWAITED = "a decorator returned its coroutine"
 UNBOUND = "no instance or class"
 
-# The columns: a handler and a locked function of an async service, then the same of a blocking one.
+# The four columns are: a handler of an async service, a locked function of an async service, and the same two for a
+# blocking service.
 OUTCOMES = {
     "plain": (RUNS, RUNS, RUNS, RUNS),
     "async": (RUNS, RUNS, IS_ASYNC, IS_ASYNC),

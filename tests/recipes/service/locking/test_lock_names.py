@@ -61,7 +61,8 @@ def test_encoded_value_is_reported_once_with_a_call_that_takes_the_same_lock(mak
 
 
 def test_placeholder_without_values_stays_in_the_name_with_one_warning(make, caplog):
-    lock_name._warn_of_placeholder.cache_clear()  # a process warns only once for each name
+    # Clear the cache, because a process warns only once for each name.
+    lock_name._warn_of_placeholder.cache_clear()
     svc = make(sync.Service)
     for name in ("forgotten/{id}", "forgotten/{id}", '{"json": 1}', "set/{1, 2}"):
         with svc.lock(name) as held:

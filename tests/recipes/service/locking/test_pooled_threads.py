@@ -80,14 +80,15 @@ async def test_each_request_holds_a_shared_object_separately(make, store, shared
 
     requests = []
     limit = 1 if shared == "reentrant" else 3
-    for _ in range(5):  # one by one, so that an idle thread is reused
+    # Start the requests one by one, so that the pool reuses an idle thread.
+    for _ in range(5):
         requests.append(asyncio.create_task(get(app)))
         await eventually(lambda: len(sync.Lock(store, "exports").waiters()) == len(requests) - 1)
         await eventually(lambda: len(tokens) == min(limit, len(requests)))
     for finished, request in enumerate(requests, 1):
         turns.release()
         assert await request is False
-        # Otherwise the last two requests could queue for their turns in either order.
+        # Wait for the next admission. Otherwise the last two requests could queue on `turns` in either order.
         admitted = min(limit + finished, len(requests))
         await eventually(lambda admitted=admitted: len(tokens) == admitted)
     assert len(set(tokens)) == 5
@@ -119,7 +120,8 @@ def locked_by_async_dependency(lock):
 async def test_async_dependency_serves_more_waiting_requests_than_the_pool_has_threads(make):
     app = locked_by_async_dependency(make().lock("exports"))
     app.get("/")(lambda: "exported")
-    to_thread.current_default_thread_limiter().total_tokens = 2  # for this test's loop only
+    # The limiter belongs to this test's event loop, so it need not be restored.
+    to_thread.current_default_thread_limiter().total_tokens = 2
     assert await asyncio.gather(*(get(app) for _ in range(6))) == ["exported"] * 6
 
 
@@ -201,7 +203,9 @@ class NewerWorker(threading.Thread):
 
         self.future = asyncio.get_running_loop().create_future()
         self.future.add_done_callback(release_limiter)
-        run_job = FunctionType(self._run_job.__code__, {"__name__": self.__module__})  # the frame's module counts
+        # The library recognizes a pool by the module of its frame, so the function gets the simulated pool's module
+        # name.
+        run_job = FunctionType(self._run_job.__code__, {"__name__": self.__module__})
         super().__init__(target=run_job, args=(self, function, self.future))
         self.start()
 

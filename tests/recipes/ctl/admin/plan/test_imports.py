@@ -148,7 +148,8 @@ async def test_deployed_handler_is_a_warning_only_if_the_workers_have_it_from_in
     assert "handler_not_imported" in site.warnings
 
     release(["planned_orders"], workers=True)
-    import_module("planned_mail")  # as a worker's own main module would
+    # Import the handler's module directly, as a worker's own main module would.
+    import_module("planned_mail")
     await site.deploy(import_module("planned_service").svc)
     release(["planned_orders"])
     await site.plan("planned_web:svc", "--strict", code=0)

@@ -399,7 +399,8 @@ async def test_plan_works_with_the_role_and_finds_what_it_lacks(cluster, caplog)
         await root.plan(full_service(site), code=0)
         assert "root" in root.unchecked["the service's permissions"]
 
-        svc = full_service(site)  # A plan leaves the service with its credentials.
+        # Create a new service, because the first one keeps the root credentials that its plan used.
+        svc = full_service(site)
         finding = (await site.plan(svc, code=7))["permission_missing"]
         assert "configuration config/shop" in site.unchecked
         await root.follow(finding)

@@ -139,7 +139,8 @@ async def test_models_that_share_a_key_are_compared_together(site):
         await site.wait_for_count(readers_prefix("config/all"), 2)
         await assert_no_warning(site, release(Old, mail))
         await assert_no_warning(site, release(Aliased, mail))
-        await site.plan(release(Old), "--strict", code=0)  # Another module may declare the second model.
+        # Omitting the second model causes no warning, because another module may declare it.
+        await site.plan(release(Old), "--strict", code=0)
         for models, field in [((Renamed, mail), "checkout"), ((Old, Renamed), "mails")]:
             await site.plan(release(*models), code=0)
             assert f"ignore the stored {field}, which" in site.warnings["setting_ignored"]["effect"]
@@ -154,7 +155,8 @@ async def test_service_in_an_inner_namespace_is_not_the_previous_release(site):
 
             [record] = await kv.range("config/shop@readers/processes/", prefix=True)
             fields = json.loads(record.value)
-            del fields["key"]  # as in 0.9.0
+            # Older reader records have no `key` field.
+            del fields["key"]
             await kv.put(record.key + "-old", json.dumps(fields))
             await site.plan(reader(site, Old), "--strict", code=0)
             assert "staging/config/shop" in site.unchecked[KEYS]

@@ -297,7 +297,8 @@ async def test_invalid_message_is_no_warning_if_the_deployed_release_records_no_
     await site.kv.delete("topics.dead/", prefix=True)
     for stored in await site.kv.range(handler_lists_prefix("shop"), prefix=True):
         handlers = json.loads(stored.value)
-        del handlers[0]["models"]  # as in 0.9.0
+        # Older handler lists have no `models` field.
+        del handlers[0]["models"]
         await site.kv.put(stored.key, json.dumps(handlers))
     await site.plan(subscriber(site, Sale), "--strict", code=0)
     assert "rejects 1 of 2" in site.unchecked["the model of group 'shop' of topic 'sales'"]
