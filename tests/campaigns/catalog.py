@@ -15,13 +15,14 @@ _LONG_SUITES = ("history", "strace", *_DATABASES, *_NETWORK, *_BROWSER, *_OTHER_
 
 _WITH_SAMPLES = (*PRODUCT, "examples", "README.md")
 
-# Each of these inputs has all the files that its campaign imports, which test_trust.py checks.
+# The input lists below must include every file that their campaign imports. test_trust.py checks that.
 _EVERY_CAMPAIGN = ("tests/__init__.py", "tests/campaigns/__init__.py", "tests/campaigns/summary.py")
 _RAFT_CHECKERS = (
     "tests/kvserver/__init__.py",
     *(f"tests/kvserver/raft/{name}.py" for name in ("__init__", "invariants", "simulation")),
 )
-# The search reads neither the version nor any third-party package, so a new version number does not repeat it.
+# The Raft search depends on neither the version number nor third-party packages, so a version bump does not make it run
+# again.
 _RAFT_INPUTS = (
     "kvserver/raft",
     "kvserver/limits.py",

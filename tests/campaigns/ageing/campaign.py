@@ -80,11 +80,13 @@ async def instance(started: asyncio.Queue[str], stop: asyncio.Event, handled: Ha
     """Run a registered instance that reads the settings. Put its address into ``started``, and wait for ``stop``."""
     async with web_server() as address:
         svc, resize = web_instance(address, handled, has_handlers=has_handlers)
-        async with svc.client, svc:  # closing the client stands for the exit of the process
+        # Close the client too, to simulate the exit of the instance's process.
+        async with svc.client, svc:
             if has_handlers:
                 await resize.enqueue(address)
                 await svc.publish("orders", address)
-                # The next generation's orders trim this one, so stopping before it is handled would lose it.
+                # Wait until this order is handled. If the instance stopped earlier, the next generation's orders would
+                # trim it from the topic, and it would be lost.
                 await handled.wait_for(address)
             started.put_nowait(address)
             await stop.wait()
@@ -130,7 +132,8 @@ async def uncapped_keys(client: Client) -> list[str]:
     for lease in {pair.lease_id for pair in rooms if pair.lease_id}:
         try:
             seconds = await client.lease_ttl(lease)
-        except LeaseNotFoundError:  # it has expired since the scan
+        except LeaseNotFoundError:
+            # The lease has expired since the scan.
             seconds = 0
         if seconds <= ROOM_LEASE_SECONDS_MAX:
             expiring.add(lease)

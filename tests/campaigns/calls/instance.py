@@ -39,7 +39,8 @@ def serve_http(endpoint: str, port: int, journal: int) -> None:
         os.write(journal, call + b"\n")
         await asyncio.sleep(WORK_SECONDS / 2)
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(call))]})
-        await asyncio.sleep(WORK_SECONDS / 2)  # a kill in here truncates the response
+        # If the process is killed during this sleep, the caller receives a truncated response.
+        await asyncio.sleep(WORK_SECONDS / 2)
         await send({"type": "http.response.body", "body": call})
 
     uvicorn.run(app, host="127.0.0.1", port=port, log_level="warning", lifespan="on")

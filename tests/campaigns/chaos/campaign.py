@@ -142,7 +142,8 @@ class Campaign:
         self._cluster = ClusterProcesses(program, args=as_user.server_flags(tokens) if tokens else ())
         self._members = list(self._cluster.members.values())
         self._proxy = Proxy([member.endpoint for member in self._members])
-        # A write whose connection breaks has an unknown outcome and no order, so these connections are only slow.
+        # This proxy only delays connections, and never breaks them. A write on a broken connection has an unknown
+        # outcome, so its order could not be checked.
         self._slow_proxy = Proxy([member.endpoint for member in self._members])
         root = {"user": "root", "password": as_user.PASSWORD} if tokens else {}
         self._kv = Client(self._cluster.endpoints, timeout=PATIENCE_SECONDS, **root)
@@ -182,7 +183,8 @@ class Campaign:
             except StalledError as error:
                 self._history.findings.append(str(error))
                 for worker in self._workers.values():
-                    worker.send(signal.SIGUSR2)  # stacks go to its log
+                    # SIGUSR2 makes the worker write its stack traces to its log.
+                    worker.send(signal.SIGUSR2)
             finally:
                 try:
                     await self._collect()
@@ -378,7 +380,8 @@ class Campaign:
         async def alive() -> list[str]:
             try:
                 await self._kv.revoke_lease(lease)
-            except OutcomeUnknownError:  # an election
+            except OutcomeUnknownError:
+                # An election interrupted the call, so report the lease as still alive, and try again.
                 return [f"{lease:x}"]
             except LeaseNotFoundError:
                 pass
@@ -409,10 +412,11 @@ class Campaign:
 
     async def _compact(self) -> None:
         revision = (await self._kv.range("journal/")).revision
-        with suppress(CompactedError, OutcomeUnknownError):  # no write since the last one, or an election
+        # The compaction fails if nothing was written since the last compaction, or if an election interrupts it.
+        with suppress(CompactedError, OutcomeUnknownError):
             await self._kv.compact(revision)
 
-    # the end
+    # final checks
 
     async def _finish(self) -> None:
         """Let the queues drain, stop the work, and see what stays in the store while the clients are still open."""
@@ -429,7 +433,8 @@ class Campaign:
         await self._check_services()
         for task in TASKS:
             await self._until(partial(self._backlog, task), "the queue did not drain")
-        await self._remaining(self._unhandled)  # the history reports them
+        # Wait for the unhandled messages, but do not fail here, because the history's checks report any that remain.
+        await self._remaining(self._unhandled)
         await self._signal(signal.SIGTERM, "idle")
         await self._take_dead_letters()
         await self._expire_receipts()

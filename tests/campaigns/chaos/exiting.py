@@ -54,7 +54,8 @@ async def check(kv: Client, endpoints: str, directory: Path) -> list[str]:
             waiters = [group.create_task(take_over(holder)) for holder in HOLDERS]
             process.stdin.close()
             await process.wait()
-            for waiter in waiters:  # A handover from now on is harmless.
+            # The process has exited, so another holder may now take over its locks without violating mutual exclusion.
+            for waiter in waiters:
                 waiter.cancel()
     finally:
         if process.returncode is None:
@@ -74,7 +75,8 @@ def _lock_name(directory: Path, holder: str) -> str:
 
 def main(endpoints: str, directory: Path) -> None:
     """Hold the locks until standard input ends."""
-    atexit.register(time.sleep, HOOK_SECONDS)  # before the library's hook, so it runs after it
+    # Exit hooks run in reverse order. This one is registered before the library's hook, so it runs after that hook.
+    atexit.register(time.sleep, HOOK_SECONDS)
 
     from recipes import sync
 

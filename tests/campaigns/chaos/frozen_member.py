@@ -91,7 +91,8 @@ async def _client_of(member: ServerProcess, endpoints: str, stack: AsyncExitStac
 async def _step(probe: Probe) -> str | None:
     try:
         return await anext(probe, None)
-    except EXPECTED:  # A call that fails has promised nothing, so its probe ends.
+    except EXPECTED:
+        # A failed call guarantees nothing that could be checked, so the probe ends.
         return None
 
 
@@ -110,8 +111,10 @@ async def freeze(member: ServerProcess, endpoints: str, history: History) -> Non
             os.kill(member.pid, signal.SIGCONT)
         await asyncio.to_thread(member.wait_ready, SECONDS_MAX)
         async with Client(member.endpoint, timeout=SECONDS_MAX) as resumed:
-            with suppress(OutcomeUnknownError):  # A former leader may lose the write.
-                await resumed.put(f"{PREFIX}resumed", "")  # It queues behind the requests that the member holds.
+            # The write's outcome can be unknown if the member was the leader before it was frozen.
+            with suppress(OutcomeUnknownError):
+                # This write queues behind the requests that the member received while it was frozen.
+                await resumed.put(f"{PREFIX}resumed", "")
         for found in await asyncio.gather(*map(_step, probes)):
             if found == HELD_WRITE:
                 history.faults[HELD_WRITE] += 1

@@ -209,7 +209,8 @@ class History:
         done.update(self.handled_counts())
         done.update(f"interrupt under {interrupt.partition('/')[0]}" for interrupt in self.interrupts)
         least = dict.fromkeys((*WORK, "put", "cron run", "scheduled call", NOTIFY, NEWS, *FAULTS), self.rounds)
-        least |= dict.fromkeys((FILES, "poison crash"), self.rounds // 10)  # a batch of files takes several rounds
+        # Require fewer of these, because a batch of files takes several rounds.
+        least |= dict.fromkeys((FILES, "poison crash"), self.rounds // 10)
         least |= {f"interrupt under {style}": self.rounds for style in INTERRUPT_STYLES}
         for name, count in least.items():
             if done[name] < max(1, count):

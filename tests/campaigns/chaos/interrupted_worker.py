@@ -89,7 +89,8 @@ class InterruptedWorker(Worker):
     def _loop(self, new_limit: Callable[[], TimeLimit], activities: list[Callable[[TimeLimit], None]]) -> None:
         limit = new_limit()
         while not self.stopping:
-            # An unexpected error is noted as a violation. The loop goes on to see what follows from it.
+            # `reporting` records an unexpected error as a violation. The loop continues, to reveal the error's
+            # consequences.
             with suppress(Exception), self.reporting(tolerate=True):
                 self.rng.choice(activities)(limit)
 
@@ -110,7 +111,7 @@ class InterruptedWorker(Worker):
         """Return a delay. Every order of magnitude is equally likely, from the first instructions of a call on."""
         return longest * 10 ** self.rng.uniform(-3, 0)
 
-    # exclusion and leaks
+    # checks of mutual exclusion and leaks
 
     def _semaphore(self) -> sync.Semaphore:
         return sync.Semaphore(self._kv, f"{self._name}/semaphore", PERMITS, ttl=TTL, timeout=ACQUIRE_SECONDS)
@@ -165,7 +166,8 @@ class InterruptedWorker(Worker):
         )
         election = sync.Election(self._kv, f"{name}/election", ttl=TTL)
         session = sync.Session(self._kv, ttl=TTL)
-        # No partial: after a C call Python checks for signals, and would drop the result in this frame.
+        # Use lambdas instead of `functools.partial`. Python checks for signals after a call to C code, so an interrupt
+        # could discard the result before this code stores it.
         call, give_back = self.rng.choice(
             [
                 (lambda: lock.acquire(timeout=ACQUIRE_SECONDS), lambda _: lock.release()),
@@ -186,7 +188,7 @@ class InterruptedWorker(Worker):
             give_back(held)
         time.sleep(_until_beat())
 
-    # order
+    # checks of the order of writes
 
     def _write(self, limit: TimeLimit) -> None:
         """Interrupt a write that the network delays, write again, and see which of the two stays."""
@@ -203,13 +205,15 @@ class InterruptedWorker(Worker):
             earlier()
 
         def write_until_sent() -> None:
-            sys.setprofile(_interrupt_after_send)  # The exception removes it.
+            # Python removes the profile function as soon as that function raises its exception.
+            sys.setprofile(_interrupt_after_send)
             try:
                 earlier()
             finally:
                 sys.setprofile(None)
 
-        # A random instant rarely falls into the system call, which greenlets never make themselves.
+        # An interrupt at a random time rarely hits the `send` system call, so sometimes aim at it. That is not possible
+        # with gevent, whose greenlets do not make the call themselves.
         is_aimed = self.style != GEVENT and self.rng.random() < 0.3
         activity, action = (SENDING, write_until_sent) if is_aimed else ("write", write)
         began = time.monotonic()
@@ -219,7 +223,8 @@ class InterruptedWorker(Worker):
             # The later write is to another key, so that it is not delayed as well. Revisions show the order.
             later = kv.put(f"{self._name}/later", next(self._values)).revision
         finally:
-            # A write that timed out has no order. A frozen member may apply it at any time, so its key is not reused.
+            # A write that timed out has no ordering guarantee. A frozen member may apply it at any time, so its key is
+            # not reused.
             has_timed_out = time.monotonic() - began >= WRITE_TIMEOUT_SECONDS
             self._timed_out_writes += has_timed_out
         if has_timed_out:
@@ -227,7 +232,8 @@ class InterruptedWorker(Worker):
         time.sleep(3 * SLOW_SECONDS)
         try:
             then = kv.range(key, revision=later)
-        except CompactedError:  # the campaign has just compacted the evidence
+        except CompactedError:
+            # The campaign has just compacted that revision, so the order cannot be checked.
             return
         present = kv.range(key)
         if [item.mod_revision for item in then] != [item.mod_revision for item in present]:

@@ -27,7 +27,8 @@ def main(endpoints: str, events: str, slow_endpoints: str, style: str, seed: str
     try:
         assert recipes.__file__.startswith(library), recipes.__file__
         InterruptedWorker(endpoints, events, slow_endpoints, style, seed).run()
-    finally:  # other threads would keep a failed worker alive
+    finally:
+        # Exit immediately, because other threads would keep a failed worker alive.
         traceback.print_exc()
         os._exit(1)
 

@@ -35,7 +35,7 @@ async def _remove_all_but_the_claim(job: StoredJob, *_: object) -> bool:
 
 
 BUGS = {
-    # All tasks of an event loop within a blocking handler count as that handler.
+    # All asyncio tasks that run inside a blocking handler are treated as one lock holder.
     "tasks-as-one-holder": PlantedBug(
         mock.patch("recipes.locks.acquirable.current_caller", _handler_as_caller), "exclusion"
     ),
@@ -49,7 +49,7 @@ BUGS = {
     "receipt-ignored": PlantedBug(
         mock.patch("recipes._core.handoff.fence", return_value=Version("none") == 0), "hand-off"
     ),
-    # The items of a worker that died are retried like any others, so together.
+    # After a worker dies, its items are retried together like any others, so a poison item takes healthy ones with it.
     "crash-buries-neighbours": PlantedBug(
         mock.patch.object(Tries, "decode", lambda item: replace(_decode(item), running=False)), "healthy dead letter"
     ),
@@ -63,7 +63,8 @@ BUGS = {
     "cancel-leaves-claim": PlantedBug(
         mock.patch("recipes.jobs.queue.cancel._remove", _remove_all_but_the_claim), "cancel", in_service=True
     ),
-    # A cron run leaves its claim to the end of the lease, which a service keeps.
+    # A finished cron run does not delete its claim. The claim stays until its lease ends, but a service keeps renewing
+    # it.
     "claim-left-on-lease": PlantedBug(
         mock.patch.object(ActiveRuns, "record_end", mock.AsyncMock()), "orphaned claim", in_service=True
     ),
@@ -71,7 +72,7 @@ BUGS = {
     "schedule-not-compared": PlantedBug(
         mock.patch("recipes.jobs.schedules.enqueuer.Txn", lambda _, then: Txn([], then)), "schedule", in_service=True
     ),
-    # A cron worker joins its list only once, and not again after a lost session.
+    # A cron worker adds itself to the list of workers only once, and not again after it loses its session.
     "worker-does-not-rejoin": PlantedBug(
         mock.patch.object(WorkerList, "stay_listed", WorkerList._hold_entry), "recovery", in_service=True
     ),

@@ -69,7 +69,8 @@ class Proxy:
     async def __aexit__(self, *_: object) -> None:
         for server in self._servers:
             await close_server(server)
-        await asyncio.sleep(0)  # a task that has not started would not close its socket
+        # Let new tasks start first, because a task that is cancelled before it starts would not close its socket.
+        await asyncio.sleep(0)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -82,7 +83,8 @@ class Proxy:
     async def _serve(self, target: str, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
         host, _, port = target.rpartition(":")
         try:
-            with suppress(OSError):  # a worker or a member was killed
+            # Connection errors are expected, because the campaign kills workers and members.
+            with suppress(OSError):
                 responses, server = await asyncio.open_connection(host, int(port))
                 responding = asyncio.create_task(_forward(responses, client))
                 packets: asyncio.Queue[bytes] = asyncio.Queue()
@@ -90,7 +92,9 @@ class Proxy:
                 try:
                     while data := await requests.read(CHUNK_BYTES):
                         if (pattern := next((one for one in self.armed if one in data), None)) is not None:
-                            fault = self.armed.pop(pattern)  # now, because another connection may match it too
+                            # Disarm the fault before the next `await`, because another connection may match the same
+                            # pattern.
+                            fault = self.armed.pop(pattern)
                             responding.cancel()
                             packets.put_nowait(b"")
                             await delivering

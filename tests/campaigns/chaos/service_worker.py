@@ -74,7 +74,8 @@ class ServiceWorker(Worker):
             (self.putting_many, lambda values: self.ship_task.enqueue_many((value,) for value in values)),
             (lambda: self._sending(NOTIFY), self.notify_task.enqueue),
             (lambda: self._sending(NEWS), lambda value: self.svc.publish(NEWS, value)),
-            *[(nullcontext, lambda _: self.edit_schedule())] * 2,  # one for each schedule
+            # This sender appears twice, once for each schedule.
+            *[(nullcontext, lambda _: self.edit_schedule())] * 2,
             *self.task_calls.senders(),
         ]
         yield from itertools.takewhile(lambda _: not self.stopping, itertools.cycle(senders))
@@ -184,7 +185,8 @@ class BlockingService(ServiceWorker):
             self.note("idle", os.getpid())
             threading.Event().wait()
         self._stop_producing()
-        producer.join()  # the client is closed when the interpreter exits
+        # Wait for the producer thread, because the client that it uses is closed when the interpreter exits.
+        producer.join()
 
     def _produce(self) -> None:
         for context, send in self.sends():

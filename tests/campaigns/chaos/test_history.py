@@ -93,7 +93,8 @@ def test_chaos_checker_accepts_a_clean_history(history: History) -> None:
     ("activity", "writes", "failed"),
     [
         ("lock", [("a", 101), ("a", 101), ("b", 102), ("b", 102)], set()),
-        ("lock", [("paused", 101), ("b", 102), ("b", 102)], set()),  # the guard rejected its second write
+        # The paused holder has only one write, because the lock's guard rejected its second one.
+        ("lock", [("paused", 101), ("b", 102), ("b", 102)], set()),
         ("lock", [("a", 101), ("b", 102), ("a", 101)], {"exclusion"}),
         ("shared", [("a", 101), ("b", 101), ("b", 101), ("a", 101)], {"exclusion", "fencing"}),
         ("cron", [("a", 101), ("b", 102), ("a", 101)], {"exclusion"}),
@@ -106,9 +107,12 @@ def test_chaos_checker_accepts_a_clean_history(history: History) -> None:
         (ORDERS, [("order-1", 102), ("order-2", 101)], set()),
         (ORDERS, [("order-1", 101), ("order-1", 102)], {"exactly once"}),
         (ORDERS, [("order-never-sent", 101)], {"rejected item"}),
-        (FILES, [("poison-0", 101)], {"exactly once"}),  # it is a dead letter too
-        (HANDOFF, [("handoff-async", 101)], {"hand-off"}),  # its state was written twice
-        (HANDOFF, [("handoff-1", 101)], {"hand-off"}),  # only its state was written
+        # The poison item is both acknowledged and dead-lettered.
+        (FILES, [("poison-0", 101)], {"exactly once"}),
+        # The hand-off's state was written twice.
+        (HANDOFF, [("handoff-async", 101)], {"hand-off"}),
+        # The hand-off's state was written, but the rest of the hand-off was not.
+        (HANDOFF, [("handoff-1", 101)], {"hand-off"}),
         (ORDERS, [("handoff-1", 101)], {"hand-off"}),
         (REVIVED, [("-", 101)], {"leftover"}),
     ],
@@ -128,8 +132,10 @@ def test_chaos_exactly_once_check_fails_on_a_duplicate_write(history: History) -
 @pytest.mark.parametrize(
     ("letter", "poisoned", "failed"),
     [
-        (DeadLetter(FILES, "b-0", 3), [], set()),  # its workers were killed three times
-        (DeadLetter(FILES, "b-0", 3), [1, 2], set()),  # and then its worker was killed
+        # The item's workers were killed in all three attempts, and no poison item was involved.
+        (DeadLetter(FILES, "b-0", 3), [], set()),
+        # A poison item crashed the first two attempts, but an ordinary kill ended the last one.
+        (DeadLetter(FILES, "b-0", 3), [1, 2], set()),
         (DeadLetter(FILES, "b-0", 3), [3], {"healthy dead letter"}),
         (DeadLetter(FILES, "b-0", 2), [], {"healthy dead letter"}),
         (DeadLetter(ORDERS, "order-1", 1000), [], {"healthy dead letter"}),

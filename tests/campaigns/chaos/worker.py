@@ -298,7 +298,8 @@ class BlockingWorker(Worker):
         self.queue = queue_of(sync.Queue, self.kv, FILES if self.role == FILES else ORDERS)
         self._shared_at = 0.0
         cron = sync.Cron(self.kv, "tick", 1, ttl=TTL)
-        threads = ThreadPoolExecutor(9)  # one for each call that is gathered below
+        # The pool has one thread for each call that is passed to `gather` below.
+        threads = ThreadPoolExecutor(9)
 
         def gather(*calls: Callable[[], object]) -> None:
             for done in wait([threads.submit(call) for call in calls], return_when=FIRST_EXCEPTION).done:
@@ -420,7 +421,8 @@ def main(endpoints: str, events: str, role: str, style: str, seed: str, planted:
     prepare_process(role, planted)
     try:
         (AsyncWorker if style == ASYNC else BlockingWorker)(endpoints, events, role, style, seed).run()
-    finally:  # other threads would keep a failed worker alive
+    finally:
+        # Exit immediately, because other threads would keep a failed worker alive.
         traceback.print_exc()
         os._exit(1)
 

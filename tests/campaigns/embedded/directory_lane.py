@@ -85,7 +85,8 @@ class DirectoryLane:
             time.sleep(self._rng.uniform(0, 0.05))
             replacement = event()
             ended_at = time.monotonic()
-            with self._writing(1):  # a new client, which may still find the old server
+            # Start one more client after the event. It may still connect to the old server.
+            with self._writing(1):
                 pass
         acknowledged = set(self._began_at)
         stored = _stored(self._data_dir)
@@ -99,7 +100,8 @@ class DirectoryLane:
         else:
             self._require(replacement | {key for key in acknowledged if self._began_at[key] > ended_at}, stored, name)
             assert not stored & (self._expected - replacement), f"{name}: the old server is still serving"
-        if self._rng.random() < 0.5:  # a server that noticed nothing would still have it all in memory
+        # Sometimes restart the server, because one that missed the event would still serve all keys from memory.
+        if self._rng.random() < 0.5:
             end_servers(self._data_dir)
             self._require(stored, _stored(self._data_dir), f"{name}, then a restart")
         self._expected = stored
@@ -133,7 +135,9 @@ class DirectoryLane:
                 began_at = time.monotonic()
                 try:
                     kv.put(key, "")
-                except ClientError:  # a lost response, or a start on half a directory
+                except ClientError:
+                    # The put can fail if its response is lost, or if a server starts on a partly deleted or restored
+                    # directory.
                     if began_at > succeeded_at + PATIENCE_SECONDS:
                         raise
                 else:
@@ -160,10 +164,13 @@ class DirectoryLane:
             end_servers(self._data_dir)
         try:
             _copy(self._data_dir, path)
-        except subprocess.CalledProcessError:  # the server has pruned an old snapshot meanwhile
+        except subprocess.CalledProcessError:
+            # The server deleted an old snapshot during the copy, so copy again.
             shutil.rmtree(path)
             _copy(self._data_dir, path)
-        (path / "embedded" / "socket").unlink()  # cp cannot put it back while a new server is binding one
+        # Leave the socket out of the backup, because `cp` cannot restore it while a new server is binding the same
+        # path.
+        (path / "embedded" / "socket").unlink()
         self._backups.append((path, set(self._expected)))
         if len(self._backups) > 3:
             shutil.rmtree(self._backups.pop(0)[0])
@@ -184,7 +191,8 @@ class DirectoryLane:
             try:
                 staged.rename(self._data_dir)
             except OSError as error:
-                if error.errno != errno.ENOTEMPTY:  # a client has begun a new store meanwhile
+                # ENOTEMPTY means that a client has created a new store in the meantime, so delete that store and retry.
+                if error.errno != errno.ENOTEMPTY:
                     raise
             else:
                 return keys

@@ -76,7 +76,8 @@ class Lane:
         victims = self._rng.choice(("server", "server", "users", "both"))
         if victims != "users":
             self._kill_servers(servers, phase)
-        if phase == "exiting":  # only now, because a fork takes longer than the exit
+        # In this phase, add users only after the kill, because forking a user takes longer than the server's exit.
+        if phase == "exiting":
             self._add_users(self._rng.randint(0, 2))
         if victims != "server":
             self._kill_users(phase)
@@ -103,7 +104,8 @@ class Lane:
     def _kill_servers(self, pids: list[int], phase: str) -> None:
         for pid in pids:
             with suppress(ProcessLookupError, FileNotFoundError):
-                if Path(f"/proc/{pid}/cmdline").read_bytes():  # a zombie has none
+                # Skip zombie processes, whose command line is empty.
+                if Path(f"/proc/{pid}/cmdline").read_bytes():
                     os.kill(pid, signal.SIGKILL)
                     self.kills[f"server, {phase}"] += 1
 

@@ -123,7 +123,8 @@ def main() -> int:
     parser.add_argument("--trace", action="store_true", help="print all that happens with the first seed")
     parser.add_argument("--script", action="append", help="trace this script instead; may be repeated")
     options = parser.parse_args()
-    if os.environ.get("PYTHONHASHSEED") != "0":  # it decides the order of sets
+    # Restart with a fixed hash seed, so that the iteration order of sets is reproducible.
+    if os.environ.get("PYTHONHASHSEED") != "0":
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     if options.scenario is None:
         if options.script is not None or options.trace:
@@ -143,4 +144,5 @@ def main() -> int:
 if __name__ == "__main__":
     status = main()
     sys.stdout.flush()
-    os._exit(status)  # the library's exit hooks would wait for loops that no longer run
+    # Skip the library's exit hooks, which would wait for event loops that no longer run.
+    os._exit(status)

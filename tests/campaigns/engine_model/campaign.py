@@ -28,7 +28,8 @@ _finished: list[Simulation] = []
 
 def prepare(scenario: type[Simulation]) -> None:
     """Install the seams, and load what the library imports on first use, so that no child has to."""
-    gc.disable()  # a run's objects must be freed without it
+    # Disable the garbage collector, because reference counting alone must free a run's objects.
+    gc.disable()
     seams.install()
     for is_blocking in (False, True):
         _run(scenario, replace(scenario.warm_up, blocking=is_blocking), None)

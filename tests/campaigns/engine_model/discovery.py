@@ -242,8 +242,10 @@ class Discovery(Simulation):
         while was_calm and len(fleet.faults) == faults and self.world.now < fleet.calm_at:
             for caller, listing in (await self._listings()).items():
                 if not step.resets and caller.slot in self._symptoms:
-                    continue  # only overdue renewals reveal a short stall, and a failing check gives up the lease
-                # To a caller that is back before a lease expires, an instance that is still cut off looks dead.
+                    # A caller detects a short stall only through its overdue lease renewals. A caller whose health
+                    # check fails has released its lease, so it cannot detect the stall.
+                    continue
+                # If a caller reconnects before its own lease expires, it may drop instances whose outage lasts longer.
                 own = outages.get(caller, 0)
                 covered = [one for one, seconds in outages.items() if own > TTL or seconds <= own]
                 healthy = {_address(one) for one in covered if one.is_serving and one.slot not in self._symptoms}
@@ -281,7 +283,7 @@ class Discovery(Simulation):
             if worker not in healthy and not problems:
                 found["convergence/silent"] = f"the check of {worker.name} fails, and it has no problem"
             for instance in await worker.read(self._views[worker], "ejected"):
-                # A blocking service calls its listeners a little later.
+                # Allow for a delay, because a blocking service calls its listeners shortly after the removal.
                 removed_at = self._removed_at.get((worker, instance.id), 0) - NOTICE_SECONDS
                 if removed_at > self._failed_at.get((worker, instance.id), -math.inf):
                     found["ejection/returned"] = f"{worker.name} ejects {instance.id} for failures before its removal"

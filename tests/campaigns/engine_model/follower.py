@@ -83,7 +83,8 @@ class Follower:
             responder.fail(stream_id, NoLeaderError.code, NoLeaderError.message)
         else:
             self._hanging.append((responder, stream_id))
-            if self._world.rng.random() < 0.5:  # a member with a full disk still forwards writes
+            # Sometimes apply the request without responding, as when a member with a full disk still forwards writes.
+            if self._world.rng.random() < 0.5:
                 method.handler(_Mutable(responder, is_muted=True), stream_id, head, body)
 
     def _open(self, method: StreamMethod, stream: ServerStream) -> StreamHandler:

@@ -144,7 +144,8 @@ class RequestFaults:
             self._fleet.note_disturbance(worker, 0)
             responder.fail(stream_id, *(REJECTED if failure.outcome == "rejected" else TIMED_OUT))
             if failure.outcome == "applied":
-                execute(responder)  # The call has ended, so its response is discarded.
+                # Apply the request although the call has already failed. Its response is discarded.
+                execute(responder)
         elif (late := self._next_late_write(worker, head.path, body)) is not None:
             self._log(f"a write of {worker.name} is held back")
             self._fleet.cut(worker, EXPIRY_SECONDS + late.lag + 0.1, resets=False)

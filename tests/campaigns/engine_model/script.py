@@ -253,7 +253,8 @@ def _request_fault(rng: Random, before: float, workers: int) -> list[Step]:
         outcome = pick(["rejected", "dropped", "applied"])
         skip = pick([0, 0, 1, 1, 2, 3, 5, 8])
         return [FailRequests(at, pick([None, worker]), outcome=outcome, skip=skip, count=pick([1, 1, 2, 4]))]
-    if kind is DelayWatches:  # Most watches are created when a process starts.
+    if kind is DelayWatches:
+        # Most watches are created when a process starts, so also restart a worker.
         return [DelayWatches(before - 1), Drain(before - 1, worker)]
     if kind is DelayResponses:
         return [DelayResponses(before - pick([0.001, 0.6]), pick([None, worker]), seconds=0.9)]

@@ -147,7 +147,7 @@ class Simulation(Program):
         if forbidden := self.reserved_for_owners(changes):
             self.report("ownership/late write", f"{worker.name} has lost its leases, but writes {forbidden}")
 
-    # what a scenario overrides, besides the methods of Program
+    # A scenario overrides the following methods, in addition to those of `Program`.
 
     async def set_up(self) -> None:
         """Prepare the store and the operator, before the fleet starts."""
@@ -196,7 +196,7 @@ class Simulation(Program):
             self.report("progress/error", f"{record.getMessage()}: {error!r}")
         self._print(f"log: {record.getMessage()}")
 
-    # what a scenario uses
+    # The following methods are helpers for scenarios.
 
     def report(self, rule: str, detail: str) -> None:
         if rule not in self._violations:

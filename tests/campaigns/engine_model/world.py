@@ -49,7 +49,8 @@ class World:
         self.ready: deque[asyncio.Handle] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._numbers = itertools.count()
-        self._never_run: list[asyncio.Handle] = []  # freeing them would run a dead process's finalizers
+        # Keep the callbacks of dead processes referenced, because freeing them would run those processes' finalizers.
+        self._never_run: list[asyncio.Handle] = []
         self.process = Process(self, "scheduler")
 
     def add_timer(self, timer: asyncio.TimerHandle) -> None:

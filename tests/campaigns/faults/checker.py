@@ -107,7 +107,7 @@ class Request:
         return any(not isinstance(operation, Get) for operation in (*self.success, *self.failure))
 
 
-# What an operation answers: a delete how many keys it deleted, a get what it found, the others nothing.
+# The result of an operation: the number of deleted keys for a delete, the keys found for a get, and otherwise None.
 Result = None | int | tuple[KeyValue, ...]
 
 
@@ -220,7 +220,7 @@ def check(log: Sequence[Event], calls: Sequence[Call], *, leases_expire: bool = 
     for call in calls:
         if call.answer is not None:
             (writers if call.request.writes else readers).setdefault(call.answer.revision, []).append(call)
-    # No call can have made a revision that was seen before the call began.
+    # Record when each revision was first seen. A call that began later cannot have created that revision.
     seen_at: dict[int, float] = {}
     for call in calls:
         if call.answer is not None:
@@ -288,7 +288,8 @@ def _make_revision(
         answer, made = trial.run(call.request)
         if made and answer.revision == revision and made == events and answer == call.answer:
             makers.append((call, trial))
-    # Of several that could have been it, the others must have found nothing left to do; their answers tell.
+    # If several calls could have created the revision, choose the earliest. The others must then have changed nothing,
+    # which is checked against their responses.
     makers.sort(key=lambda maker: maker[0].began)
     if makers and makers[0][0].began > latest_start[revision]:
         raise HistoryError(f"revision {revision} was seen before its writer began: {makers[0][0]}")

@@ -24,7 +24,8 @@ CALL_SECONDS_MAX = 10.0
 OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 5000),  # how long an attempt to connect may take
+    # Despite its name, this option is the timeout of a connection attempt.
+    ("grpc.min_reconnect_backoff_ms", 5000),
     ("grpc.max_reconnect_backoff_ms", 100),
     ("grpc.max_receive_message_length", -1),
 ]

@@ -78,12 +78,14 @@ class _AcknowledgesEarly(Driver):
         self.engine.persisted(write)
 
     def _written(self, write: LogWrite, position: Position | None) -> None:
-        pass  # said before
+        # `_write` has already reported this write as persisted.
+        pass
 
 
 class _TellsEarly(Driver):
     def _finish(self) -> None:
-        self._begun = False  # the next write makes it durable
+        # The planted bug: do not wait for the sync, so the data becomes durable only with the next write.
+        self._begun = False
 
 
 class _MarksEarly(Driver):
@@ -204,7 +206,7 @@ class Member(support.Member):
         """Log segments that it gave back: they are numbered from 1 on."""
         return min(int(name[:16], 16) for name in self.fs.listdir("/data/member/wal") if name.endswith(".wal")) - 1
 
-    # -- what it holds ----------------------------------------------------------------------------------------------
+    # -- inspecting the member's state ------------------------------------------------------------------------------
 
     def state(self) -> State:
         """Return what a client would find."""
@@ -228,7 +230,7 @@ class Member(support.Member):
         return tuple(key_value(kv) for kv in answer.kvs)
 
 
-# -- a run, and what it should come to --------------------------------------------------------------------------------
+# -- runs and their expected results ----------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)

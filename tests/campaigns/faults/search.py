@@ -26,13 +26,15 @@ def find_order(calls: Sequence[Call], *, steps_max: int = STEPS_MAX) -> list[Cal
         HistoryError: there is none, or it was not found in time.
     """
     calls = [call for call in calls if not call.serializable and (call.answer is not None or call.request.writes)]
-    # Only a hint what to try first: the order that the server claims, and unknown calls where nothing else fits.
+    # The sort order only speeds up the search: try the order that the server reported first, and calls with an unknown
+    # outcome last.
     calls.sort(
         key=lambda call: (call.answer.revision if call.answer else float("inf"), not call.request.writes, call.began)
     )
     answered = sum(1 << at for at, call in enumerate(calls) if call.answer is not None)
     seen: set[tuple[int, int, object]] = set()
-    # (what has taken effect, the state after it, the last call and how the search came there)
+    # Each item holds a bit mask of the applied calls, the resulting state, and a linked list of those calls, newest
+    # first.
     stack: list[tuple[int, Model, tuple[Call, object] | None]] = [(0, Model(), None)]
     for _ in range(steps_max):
         if not stack:
@@ -40,7 +42,7 @@ def find_order(calls: Sequence[Call], *, steps_max: int = STEPS_MAX) -> list[Cal
         done, model, path = stack.pop()
         if done & answered == answered:
             return _unwound(path)
-        # Whoever began after another had ended must come after it.
+        # A call that began after another call had ended must be ordered after it.
         limit = min(call.ended for at, call in enumerate(calls) if not done >> at & 1)
         for at in range(len(calls) - 1, -1, -1):
             call = calls[at]

@@ -135,7 +135,7 @@ def test_startup_truncates_a_torn_wal_tail_and_keeps_acknowledged_writes(node: N
     put(node, (b"last", bytes(range(1, 256)) * 20))
     node.kill()
     assert path.read_bytes()[:acknowledged] == kept
-    # A restart wrote its term before the last put; the tear is in the put's own frame.
+    # Truncate inside the last put's own frame. The term that the restart wrote before that put stays intact.
     content = path.read_bytes()
     value_at = content.rindex(b"last")
     os.truncate(path, value_at + 100)
@@ -157,7 +157,8 @@ def test_startup_falls_back_to_the_older_snapshot_when_the_newest_is_damaged(nod
     node.start()
     for first in (0, 100):
         put(node, *sample(first + 100)[first:])
-        # Its answer comes when the snapshot counts. One that a kill kept from counting would only be removed.
+        # `defragment` returns only after the snapshot is recorded in the WAL. If the kill came before that, the next
+        # start would simply delete the snapshot.
         defragment(node)
     put(node, *sample(220)[200:])
     node.kill()

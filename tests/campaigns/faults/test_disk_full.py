@@ -71,7 +71,7 @@ def test_a_server_resumes_after_another_program_has_filled_its_disk(disk: Path) 
 def test_server_recovers_a_data_dir_that_release_0_4_0_left_on_a_full_disk(disk: Path, keys: int) -> None:
     (disk / "foreign").write_bytes(bytes(2 * MIB))
     acknowledged = {}
-    # The quota is far above the disk, and gives segments of 4 MiB.
+    # The quota is much larger than the disk, and results in WAL segments of 4 MiB.
     with ClusterProcesses(server(V0_4), 1, args=[f"--quota-backend-bytes={32 * MIB}"], directory=disk) as cluster:
         member = cluster["m1"]
         with Client(member.endpoint, timeout=5) as kv:

@@ -77,7 +77,9 @@ async def test_write_whose_fsync_fails_is_never_seen_by_readers_or_watchers(tmp_
             watching = asyncio.Event()
             watcher = asyncio.create_task(watch())
             await watching.wait()
-            for _ in range(20):  # a lone client on a quick disk: the state changes while the disk works
+            # With a single client and a fast disk, the server starts to apply each write while its sync is still in
+            # progress.
+            for _ in range(20):
                 await writer.put("k", "durable")
             await told.wait()
             disk.failed = True
@@ -111,7 +113,8 @@ async def test_write_whose_fsync_fails_during_shutdown_is_never_seen_by_readers(
         writer.write(read)
         assert base64.b64encode(b"durable") in await reader.readuntil(b"}]")
         disk.failed = True
-        disk.on_refusal = lambda: writer.write(read)  # it is there when the server looks next
+        # Send a read at the moment the sync fails, so that it is waiting when the server next polls its sockets.
+        disk.on_refusal = lambda: writer.write(read)
         stopped = asyncio.create_task(server.stop())
         put = PutRequest(key=b"k", value=b"lost")
         server.service.put(put.SerializeToString(), put, results.append)

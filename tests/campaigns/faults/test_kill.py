@@ -64,7 +64,8 @@ def test_lease_gets_its_full_ttl_after_kill_9_and_then_expires_with_its_key() ->
     try:
         node.start()
         api = Api(node.endpoint)
-        ttl = api.lease_grant(LeaseGrantRequest(ID=7, TTL=8)).TTL  # outlasts the start of the watcher and the node
+        # The TTL must be longer than the time that it takes to start the watcher and to restart the node.
+        ttl = api.lease_grant(LeaseGrantRequest(ID=7, TTL=8)).TTL
         api.put(PutRequest(key=b"leased", value=b"x", lease=7))
         watcher = Watcher(node.endpoint)
         watcher.start()

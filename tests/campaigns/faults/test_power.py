@@ -90,7 +90,7 @@ def test_repeated_power_loss_during_recovery_loses_nothing(loss: Loss) -> None:
             fs.journal = []
             try:
                 member, number = check_recovery(fs, book, (number, len(book.states) - 1))
-                # What was proposed and did not survive never happened.
+                # Remove the proposals that the power loss discarded from the expected history.
                 book = Book.replay(book, number)
                 record_run(member, seed=rng.randrange(1 << 30), steps=30, book=book)
             except PowerLossError:
@@ -113,7 +113,7 @@ def test_two_crashes_between_a_snapshot_and_its_wal_marker_lose_nothing() -> Non
         seed += 1
         record_run(member, seed=seed, steps=20, book=book)
     for _ in range(3):
-        # Something new, so that the next snapshot is another file.
+        # Write something first, so that the next snapshot gets a different file name.
         record_run(member, seed=seed, steps=1, book=book)
         member.propose(Snapshot(), lambda result: None)
         saved = member.snapshots
@@ -170,7 +170,8 @@ def test_repeated_snapshots_keep_the_wal_needed_to_recover_from_the_older_snapsh
     fs = SimFileSystem()
     book = Book()
     member = long_run(fs, book)
-    for number in range(12):  # fewer than make a snapshot due, and several segments
+    # These writes fill several WAL segments, but are too few to trigger a snapshot.
+    for number in range(12):
         step = Request((Put(b"a", Random(number).randbytes(1500)),))
         book.carry_out(step)
         member.propose(step, lambda result: None)
@@ -215,7 +216,8 @@ def test_interrupted_compaction_finishes_after_a_restart(
         pass
     member.propose(Snapshot(), lambda result: None)
     while member.turn() or member.finish_write() or member.save_chunk():
-        pass  # all but the long work
+        # Run everything except the engine's background work, so that the compaction stays unfinished.
+        pass
     assert member.snapshots == 1
     fs.power_loss(Loss.ALL, Random(0))
     last = len(book.states) - 1

@@ -63,7 +63,8 @@ class Harness:
             with suppress(ProcessLookupError):
                 os.killpg(program.pid, signal.SIGKILL)
             program.wait()
-            for name in ("faketime_shm", "sem.faketime_sem"):  # what a killed faketime leaves behind
+            # Remove the shared memory files that faketime leaves behind when it is killed.
+            for name in ("faketime_shm", "sem.faketime_sem"):
                 Path(f"/dev/shm/{name}_{program.pid}").unlink(missing_ok=True)
 
     def entries(self, event: str) -> list[Entry]:

@@ -144,7 +144,9 @@ def reload(harness: Harness, server: Server) -> str:
         until(lambda: site.runs("began"), site.log)
 
         def is_reloading() -> bool:
-            site.write_version("newer")  # repeatedly, since the reloader may not have read the old time yet
+            # Write the file on every poll, because the reloader may not have recorded its earlier modification time
+            # yet.
+            site.write_version("newer")
             return "running" not in site.workers().values()
 
         until(is_reloading, site.log)

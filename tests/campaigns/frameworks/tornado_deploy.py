@@ -46,7 +46,8 @@ class _Deploy:
         self._http = ServiceHTTPClient(self._svc, services=[self._shops], defaults={"request_timeout": SECONDS_MAX})
         self._ids = count()
         self._is_over = False
-        self.served: Counter[tuple[float, str]] = Counter()  # by duration and release
+        # The keys are the duration of a request and the release that served it.
+        self.served: Counter[tuple[float, str]] = Counter()
         self.failures: list[str] = []
 
     async def run(self) -> None:

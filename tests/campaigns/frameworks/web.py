@@ -53,7 +53,8 @@ def _run(harness: Harness, workers: int, command: Callable[[int], list[str]], *,
         servers.start_without_cluster()
         first_cron_time = harness.entries("cron")[-1].value
         failovers = [servers.kill_leader() for _ in range(3)]
-        last_cron_time = harness.entries("cron")[-1].value  # later, all workers restart together
+        # Check for missed cron runs only up to here, because the later steps restart all workers together.
+        last_cron_time = harness.entries("cron")[-1].value
         servers.reload()
         servers.recycle_workers(one_at_a_time)
         servers.survive_outage()
@@ -99,7 +100,8 @@ class _Servers:
     def _join(self) -> None:
         self._stage.node.start()
         self._stage.wait_for_more("leading", 1)
-        self._stage.wait_for_more("cron", TTL + 2)  # by then the leases from before an outage have expired
+        # Wait for more cron runs than the TTL has seconds, so that the leases from before an outage have expired.
+        self._stage.wait_for_more("cron", TTL + 2)
         self._wait_for_workers()
 
     def kill_leader(self) -> float:
@@ -125,7 +127,8 @@ class _Servers:
                 while len(pids) < 2 * self._workers + 1:
                     pids.add(_get(port, repeat_if_reset=True))
                     if one_at_a_time:
-                        time.sleep(0.05)  # paces the requests: uvicorn checks its limit ten times per second
+                        # Pace the requests, because uvicorn checks its request limit only ten times per second.
+                        time.sleep(0.05)
                         self._wait_for_workers()
             self._wait_for_workers()
 
@@ -175,7 +178,8 @@ def _get(port: int, *, repeat_if_reset: bool = False) -> int:
             f"http://127.0.0.1:{port}/", timeout=60
         ) as response:
             return int(response.read())
-    except ConnectionResetError:  # uvicorn closes the connections that a worker accepts just before its request limit
+    except ConnectionResetError:
+        # uvicorn resets the connections that a worker accepts just before it reaches its request limit.
         if repeat_if_reset:
             return _get(port, repeat_if_reset=True)
         raise

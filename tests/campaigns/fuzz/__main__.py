@@ -54,7 +54,8 @@ def fuzz(name: str, seconds: int, seed: int, directory: Path) -> None:
         try:
             TARGETS[name].check(data)
         except Exception as error:
-            # libFuzzer saves only hangs here: its handler for failures runs at exit, which a forked process skips.
+            # Save the input here, because libFuzzer saves only inputs that hang. Its failure handler runs at exit,
+            # which a forked process skips.
             path = FINDINGS / f"{name}-crash-{sha256(data).hexdigest()[:16]}"
             path.write_bytes(data)
             print(f"{type(error).__name__} for the input in {path}", flush=True)
@@ -99,7 +100,7 @@ def main() -> int:
         parser.error("atheris is not installed; run: pip install -e '.[fuzz]'")
     import atheris
 
-    # This takes 20 seconds, so the targets share it. It also lists every module on stderr.
+    # Instrument once for all targets, because it takes 20 seconds. Hide stderr, where atheris lists every module.
     with redirect_stderr(io.StringIO()), atheris.instrument_imports(include=["kvserver"]):
         import_module("tests.campaigns.fuzz.targets")
     FINDINGS.mkdir(parents=True, exist_ok=True)

@@ -57,7 +57,8 @@ class _Client:
 
     def send(self, data: bytes) -> None:
         self.connection.receive(data)
-        raw.parse(self.connection.data_to_send())  # checks that the output consists of whole frames
+        # Parsing checks that the output consists of whole frames.
+        raw.parse(self.connection.data_to_send())
 
     def stream_id(self, choices: Choices) -> int:
         """Choose one of the recent streams."""
@@ -170,7 +171,8 @@ class _Script:
         choices.pick(steps)(choices)
         if self.errors:
             raise self.errors[0]
-        # Uploads and handled requests can each fill a lane, which admits an oversized request alone.
+        # The request budget has separate lanes, and each can also admit one oversized request. Both unfinished uploads
+        # and requests that are being handled can fill a lane.
         admitted_bytes_max = 2 * (SHARES.admitted_bytes * 3 // 2 + MESSAGE_BYTES_MAX)
         assert 0 <= self.requests.used_bytes <= admitted_bytes_max + SHARES.unadmitted_bytes
 
@@ -192,7 +194,8 @@ async def _run(choices: Choices) -> None:
         if not choices:
             break
         script.step(choices)
-    await asyncio.sleep(0)  # lets the gateway's callbacks run
+    # Let the gateway's callbacks run.
+    await asyncio.sleep(0)
     script.finish()
 
 

@@ -66,7 +66,8 @@ def main(arguments: list[str]) -> int:
         parser.error("--seeds and --jobs must be at least 1")
 
     seeds = range(options.seed, options.seed + options.seeds)
-    kinds = options.kind or reversed(KINDS)  # The stalls take longest, so they start first.
+    # Reverse the order, so that the runs with stalls, which take longest, start first.
+    kinds = options.kind or reversed(KINDS)
     with ThreadPoolExecutor(options.jobs) as pool:
         runs = [pool.submit(run_pytest, kind, seed, options.only) for kind in kinds for seed in seeds]
         try:

@@ -49,7 +49,7 @@ def select(filters: list[str], count: int, seed: int, changed: dict[str, set[int
     """
     population = []
     for module in MODULES if changed is None else changed:
-        # Deriving the mutants of all modules takes many seconds.
+        # Skip the modules that no filter can match, because deriving the mutants of all modules takes many seconds.
         if candidates := [text for text in filters if _may_select(text, module)]:
             for mutant in mutants_of(module, (ROOT / module).read_text(encoding="utf-8")):
                 is_in_scope = changed is None or not changed[module].isdisjoint(mutant.lines)
@@ -158,7 +158,7 @@ def main() -> int:
         parser.error("this campaign needs Linux")
     commit = LATEST if options.since == "release" else options.since
     changed = None if commit is None else changed_lines(ROOT, commit)
-    # The empty text is in every mutant's name.
+    # Without `--only`, filter by the empty string, which matches every mutant's name.
     mutants = select(options.only or [""], options.mutants, options.seed, changed)
     if not mutants:
         print_summary("no changed line has a mutant")

@@ -11,8 +11,8 @@ ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = ("kvserver", "recipes")
 
 _OMITTED = (
-    "*_pb2.py",  # generated
-    "windows*.py",  # the campaign runs on Linux
+    "*_pb2.py",  # These files are generated.
+    "windows*.py",  # The campaign runs only on Linux.
     # This code kills processes that it finds in the system's process table, so a mutant could kill unrelated ones.
     "ctl/process/*.py",
 )

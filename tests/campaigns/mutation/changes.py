@@ -52,7 +52,7 @@ def files_written_with(root: Path, module: str, lines: range) -> frozenset[str]:
     if not _untracked(root, module):
         blame = git(root, "blame", "--porcelain", f"-L{lines[0]},{lines[-1]}", "--", module)
         commits = set(re.findall(r"^([0-9a-f]{40,}) \d", blame, re.MULTILINE))
-        # The hash of uncommitted lines has only zeros.
+        # Skip uncommitted lines, for which `git blame` reports a hash of all zeros.
         for commit in (commit for commit in commits if commit.strip("0")):
             files += git(root, "show", "--name-only", "--format=", commit, "--", "tests").splitlines()
     return frozenset(files)

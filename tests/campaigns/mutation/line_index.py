@@ -197,7 +197,8 @@ def _record(workspace: Workspace, files: list[str], probe_count: int, *, with_sl
     with TemporaryDirectory() as directory:
         marks, output = Path(directory, "marks"), Path(directory, "records.json")
         marks.write_bytes(bytes(probe_count))
-        plugins = ["-ptests.support.suites", "-ptests.campaigns.mutation.recorder"]  # the second imports the first
+        # The order matters, because the `recorder` plugin imports the `suites` plugin.
+        plugins = ["-ptests.support.suites", "-ptests.campaigns.mutation.recorder"]
         options = [f"--record-lines={output}", "--continue-on-collection-errors", "--assert=plain", "--tb=short"]
         if not with_slow:
             options.append("--suite=main")

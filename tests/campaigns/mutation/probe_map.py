@@ -13,7 +13,8 @@ VARIABLE = "TESTS_PROBE_MAP"
 
 def _open():
     if VARIABLE not in os.environ:
-        return {}  # A process with an environment of its own is not recorded.
+        # This process did not inherit the variable, so the lines that it executes are not recorded.
+        return {}
     descriptor = os.open(os.environ[VARIABLE], os.O_RDWR)
     try:
         return mmap.mmap(descriptor, 0)

@@ -46,7 +46,8 @@ def first_failure(workspace: Workspace, tests: list[RecordedTest]) -> str | None
     """Return the node id of the first test that fails or hangs, or None if all pass."""
     if not tests:
         return None
-    by_file: dict[str, list[RecordedTest]] = defaultdict(list)  # a file's tests share a server, so they stay together
+    # Group the tests by file, because the tests of one file share a server.
+    by_file: dict[str, list[RecordedTest]] = defaultdict(list)
     for test in tests:
         by_file[test.file].append(test)
     durations = {test.node_id: test.seconds for file in by_file for test in by_file[file]}
@@ -60,7 +61,8 @@ def first_failure(workspace: Workspace, tests: list[RecordedTest]) -> str | None
             if status in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
                 return None
         except subprocess.TimeoutExpired:
-            pass  # the mutant keeps the interpreter from exiting, which counts as a failure of the last test
+            # The mutant keeps the interpreter from exiting, which counts as a failure of the last test.
+            pass
         current = plan.with_suffix(".current")
         # No test starts if a mutant breaks the import of a plugin or of a conftest.py.
         return current.read_text() if current.exists() else tests[0].node_id

@@ -85,10 +85,11 @@ class Workspace:
         supervisor = [sys.executable, "-m", "tests.campaigns.trust.supervisor"]
         command = [*supervisor, sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
         with TemporaryDirectory() as scratch, (log or self.log).open("wb") as output:
-            os.chmod(scratch, 0o1777)  # database servers run as another user
+            # Make the directory writable for all users, because database servers run as another user.
+            os.chmod(scratch, 0o1777)
             environment = os.environ | {"PYTHONPATH": str(self.root), "TMPDIR": scratch, "TESTS_ETCD": "3.5.1"}
             environment.update(variables or {})
-            # Leaving this block closes the supervisor's input, which is its order to kill everything.
+            # Leaving this block closes the supervisor's standard input, which makes it kill all of its child processes.
             with subprocess.Popen(
                 command,
                 cwd=self.root,

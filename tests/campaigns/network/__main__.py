@@ -37,7 +37,7 @@ def run_trials(arguments: argparse.Namespace, directory: Path) -> dict[Fault, Ou
     outcomes = {}
     table = sys.stdout
     print(HEADER, flush=True)
-    # The members print their logs when they end.
+    # Redirect stdout to a file, because the members print their logs when they stop.
     with (directory / "members.log").open("w") as log, redirect_stdout(log), ExitStack() as stack:
         campaign = Campaign(stack, directory, arguments.seed)
         for fault in FAULTS:

@@ -33,7 +33,8 @@ class Application:
         self._name = name
         self._numbers = itertools.count()
         self._reader = Service("reader", namespace=namespace)
-        self._caller = Service("caller", namespace=namespace)  # a pure reader; the other one reports its version
+        # This service only reads from the store, whereas `_reader` also reports the version of its settings.
+        self._caller = Service("caller", namespace=namespace)
         self._locker = Service("locker", namespace=namespace)
         self._publisher = Service("publisher", namespace=namespace)
         self._subscriber = Service("subscriber", namespace=namespace)

@@ -101,7 +101,8 @@ class Campaign:
                 balancer.use_all_members()
             else:
                 self._start_applications(stack, trial, target, routes)
-            time.sleep(self._rng.random())  # varies the phase of the clients' timers
+            # Wait for a random time, so that the fault begins at a different phase of the clients' timers.
+            time.sleep(self._rng.random())
             began = time.monotonic()
             with fault.inject(target):
                 ends_at = time.monotonic() + seconds
@@ -218,7 +219,8 @@ class _Trial:
                         store.publish({"number": number})
                     with self._recording("set instances", number):
                         registration.update(version=str(number))
-                except ClientError as error:  # the readers are measured from the next change that is acknowledged
+                except ClientError as error:
+                    # Continue, because the readers' delays are measured from the next change that is acknowledged.
                     print(f"{self._name}: a change by the operator failed: {error}", file=sys.stderr)
                 if stop.wait(CHANGE_SECONDS):
                     return

@@ -30,7 +30,8 @@ def missed_limits(fault: Fault, outcome: Outcome) -> list[str]:
     """Return the waits that were too long, and the calls that failed although only one member was affected."""
     if fault.affects == "all":
         return []
-    if fault.route is Route.STRANDED:  # The others may have to wait until that application's leases expire.
+    if fault.route is Route.STRANDED:
+        # One application can reach only the faulty member, and the others may have to wait until its leases expire.
         return []
     waits = outcome.disturbances
     slow = [f"{name} took {waits[name]:.1f} s, over {limit:g}" for name, limit in LIMITS.items() if waits[name] > limit]

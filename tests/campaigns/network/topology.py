@@ -60,19 +60,21 @@ def delay_link(stack: ExitStack, member: JoiningProcess, directory: Path) -> Non
         f"tuntap add {near} mode tap",
         f"tuntap add {far} mode tap",
         f"link add {bridge} type bridge",
-        f"link set {bridge} arp off",  # otherwise it answers for the router's address, and packets bypass the delay
+        # Otherwise, the bridge would answer ARP requests for the router's address, and packets would bypass the delay.
+        f"link set {bridge} arp off",
         f"link set {link} master {bridge}",
         f"link set {near} master {bridge}",
         f"address add {router} dev {far}",
         *(f"link set {device} up" for device in (near, far, bridge)),
     )
-    if _FILTER_BRIDGES.exists():  # connection tracking must not see a packet twice
+    # Turn off packet filtering on bridges, because connection tracking must not see a packet twice.
+    if _FILTER_BRIDGES.exists():
         _FILTER_BRIDGES.write_text("0")
     hub = directory / f"{link}-hub"
     log = stack.enter_context((directory / f"{link}-link.log").open("wb"))
 
     def start(*command: str) -> None:
-        # Both programs exit at the end of their input.
+        # Both programs that this function starts exit when their standard input closes, so keep it open with a pipe.
         process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log))
         stack.callback(process.kill)
 

@@ -86,7 +86,9 @@ def main() -> int:
     parser.add_argument("--server", nargs="+", choices=SERVERS, help="default: both; with --planted, kvserver")
     parser.add_argument("--planted", nargs="*", choices=BUGS, help="one run for each of these bugs (default: all)")
     options = parser.parse_args()
-    if options.seconds is None:  # not every pause exposes a missing guard, and a run ends at its first violation
+    if options.seconds is None:
+        # A run with a planted bug gets more time, because not every pause exposes the bug. It ends at its first
+        # violation.
         options.seconds = 120 if options.planted is None else 600
     needed = options.database or (DATABASES if options.planted is None else ["postgresql"])
     for name, server in (("postgresql", PostgreSQL), ("mariadb", MariaDB)):
@@ -97,5 +99,6 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # the processes end with it
+    # Turn SIGTERM into a normal exit, so that the cleanup code stops the child processes.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     sys.exit(main())

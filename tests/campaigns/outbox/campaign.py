@@ -138,7 +138,8 @@ class Campaign:
 
     async def _storm(self, seconds: float) -> None:
         await self._new_events_take_effect()
-        self._fleet.start(COMPETITOR, self._second_store.endpoint, self._url)  # The table now has its store.
+        # Start the competitor, which uses a second store, only after the outbox table is bound to the first store.
+        self._fleet.start(COMPETITOR, self._second_store.endpoint, self._url)
         deadline = time.monotonic() + seconds
         while True:
             await _run_together([self._inject(faults) for faults in self._round()], [self._disturb_network()])
@@ -205,7 +206,8 @@ class Campaign:
         seen = self._fleet.notes() + self._history.counts
         impossible = () if self._has_web else (Note.WEB_COMMIT, Note.FORK, Note.READ_ONLY)
         needed = [JOBS, *(note.value for note in Note if note not in impossible)]
-        if not isinstance(self._database, SQLite):  # which has one writer at a time
+        # SQLite allows only one writer at a time, so its transactions cannot overtake each other.
+        if not isinstance(self._database, SQLite):
             needed.append(OVERTAKEN)
         return [situation for situation in needed if not seen[situation]]
 
@@ -287,7 +289,8 @@ class Campaign:
             self._count("killed: the store")
             self._store.kill()
             await asyncio.sleep(seconds)
-            await self._new_commits()  # a transaction never waits for the store
+            # Database transactions must keep committing while the store is down.
+            await self._new_commits()
             self._store.start(wait=False)
             await asyncio.to_thread(self._store.wait_ready, PATIENCE_SECONDS)
 
@@ -310,7 +313,8 @@ class Campaign:
             if backlog := await self._in_database.backlog():
                 await self._until_rejections_exceed(before)
             self._address.point_to(self._database.primary)
-            self._in_database.reconnect()  # It must not read from the standby, which may lag.
+            # Reconnect the observer to the new primary, because the standby may lag.
+            self._in_database.reconnect()
             await self._new_events_take_effect()
 
     async def _until_rejections_exceed(self, count: int) -> None:
@@ -324,12 +328,13 @@ class Campaign:
             fault = Fault(rng.choice((DROPPED, LATE)), b"/stored", rng.uniform(0.2, 1.5))
             self._proxy.armed[fault.pattern] = fault
 
-    # The end.
+    # Final checks.
 
     async def _finish(self) -> None:
         """Stop the writers, let the others finish their work, and stop those too."""
         await self._until(self._fleet.are_ready, "the processes did not restart")
-        self._expected_codes |= {0, -signal.SIGTERM}  # a process that has just restarted has no signal handler yet
+        # Accept death by SIGTERM, because a process that has just restarted has no signal handler yet.
+        self._expected_codes |= {0, -signal.SIGTERM}
         await self._stop(["writer"], signal.SIGUSR1)
         await self._stop(["web", "competitor"], signal.SIGTERM)
         await self._until(self._is_drained, "the outbox, the queue or the topic was not drained")

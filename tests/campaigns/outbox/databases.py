@@ -23,7 +23,8 @@ class SQLite:
 
     def __enter__(self) -> Self:
         self._connection = sqlite3.connect(self._path, PATIENCE_SECONDS, isolation_level=None, check_same_thread=False)
-        self._connection.execute("PRAGMA journal_mode=WAL")  # otherwise a paused reader would block all writers
+        # Without WAL mode, a paused reader would block all writers.
+        self._connection.execute("PRAGMA journal_mode=WAL")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -42,7 +43,8 @@ class SQLite:
 def create_tables(url: str) -> None:
     """Create the application's tables, with those of the outbox and the inbox."""
     engine = create_engine(url, poolclass=NullPool)
-    service = sync.Service("bank")  # it never connects
+    # This service is needed only to declare the tables, and never connects.
+    service = sync.Service("bank")
     Outbox(service, engine, metadata=metadata, table=OUTBOX_TABLE)
     Inbox(service, engine, metadata=metadata)
     with engine.begin() as connection:

@@ -82,14 +82,17 @@ class Fleet:
     def kill_and_replace(self, pid: int) -> None:
         slot = self.slot_of(pid)
         if slot == WEB:
-            self.signal(pid, signal.SIGKILL)  # The master forks another worker.
+            # gunicorn's master process forks a replacement worker.
+            self.signal(pid, signal.SIGKILL)
         else:
             self.programs[slot].kill()
             self._launch(slot)
 
     def signal(self, pid: int, what: signal.Signals) -> None:
         """Signal a process that has sprung a trap."""
-        with suppress(ProcessLookupError):  # a worker's request and its relay may spring two traps together
+        # The process may be dead already, because a worker's request and its relay can each trigger a trap at the same
+        # time.
+        with suppress(ProcessLookupError):
             os.kill(pid, what)
 
     def kill_all(self) -> None:
@@ -115,6 +118,7 @@ class Fleet:
         while True:
             await asyncio.sleep(rng.uniform(0, THINK_SECONDS_MAX))
             reader, writer = await asyncio.open_connection("127.0.0.1", self._web_port)
-            with closing(writer), suppress(ConnectionError):  # its worker was killed
+            # The connection breaks if the worker that handles the request is killed.
+            with closing(writer), suppress(ConnectionError):
                 writer.write(b"POST / HTTP/1.0\r\n\r\n")
                 await reader.read()

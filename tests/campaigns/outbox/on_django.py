@@ -75,9 +75,11 @@ class DjangoApplication(Application):
     def transact_once(self) -> None:
         try:
             self.transact()
-        except Error as error:  # also TransactionManagementError, after the rollback to a savepoint has failed
+        except Error as error:
+            # This includes the `TransactionManagementError` that follows a failed rollback to a savepoint.
             logging.info("a transaction failed: %s", str(error).partition("\n")[0])
-            connection.close()  # as Django does at the end of such a request
+            # Close the connection, as Django does at the end of a request with a database error.
+            connection.close()
 
 
 if __name__ == "__main__":

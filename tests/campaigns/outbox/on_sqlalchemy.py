@@ -132,7 +132,8 @@ class SQLAlchemyApplication(Application):
         try:
             yield
         except Exception as error:
-            is_raw_driver_error = type(error).__module__.startswith("asyncpg")  # raised while it connects
+            # SQLAlchemy does not wrap the errors that asyncpg raises while it connects.
+            is_raw_driver_error = type(error).__module__.startswith("asyncpg")
             if not is_raw_driver_error and not isinstance(error, DBAPIError | OSError):
                 raise
             logging.info("a transaction failed: %s", str(error).partition("\n")[0])
@@ -163,10 +164,13 @@ class BlockingApplication(SQLAlchemyApplication):
             elif self.rng.random() < NACK_RATE:
                 self.note(nack_note)
                 item.nack("too early")
-                session.commit()  # as the end of a ``with session.begin()`` block would
+                # Commit despite the nack, as the end of a `with session.begin()` block would.
+                session.commit()
             else:
                 if self.should_overrun(item_id):
-                    time.sleep(OVERRUN_SECONDS)  # The thread goes on, and the next attempt waits for its claim.
+                    # Exceed the handler's timeout. This thread keeps running, so the next attempt has to wait for its
+                    # inbox claim.
+                    time.sleep(OVERRUN_SECONDS)
                 self.apply(session, event)
 
     def transact(self, session: Session) -> None:

@@ -48,7 +48,8 @@ class Traps:
     def reach(self, point: Point) -> None:
         """Stop this process if the trap is armed."""
         if self.spring(point):
-            # A signal to the process could be handled by another thread, while this one runs past the point.
+            # Signal this thread. Another thread could handle a signal to the process, while this one runs past the
+            # trap.
             signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
 
     def collect(self, point: Point) -> int | None:

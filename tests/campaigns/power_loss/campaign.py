@@ -48,7 +48,7 @@ def run(name: str, home: Path, *, seed: int, images: int, ignored_syncs: str | N
     assert promises, "the trace has no promises, so there would be nothing to check"
 
     losses = _power_losses(calls, workspace.disk, ignored_syncs, rng)
-    # The last loss is always checked, because it reveals what is never synced.
+    # Always check a power loss at the very end, because it reveals data that is never synced.
     *others, last = losses
     sample = [last, *rng.sample(others, min(images - 1, len(others)))]
 

@@ -213,7 +213,8 @@ def embedded(workspace: Workspace) -> Scenario:
             wait_for_exit()
 
     def check(promised: set[Promise], rng: Random) -> None:
-        # A command that only reads does not create a missing store.
+        # If nothing was acknowledged, the store may not exist. Write first, because a read does not create a missing
+        # store.
         if not promised:
             kvctl("put", "writable", "")
         response = kvctl("get", "k", "--prefix")

@@ -94,7 +94,8 @@ def stop_between_calls(pid: int, trace: Path) -> None:
         with trace.open() as file:
             file.seek(start)
             stopped = re.findall(r"^(\d+) +--- stopped by SIGSTOP", file.read(), re.MULTILINE)
-        # strace handles one event at a time, so it has finished with those stops when this traced call returns.
+        # strace handles one event at a time. So when this traced system call returns, strace has finished handling the
+        # stops that were read above.
         threads = os.listdir(f"/proc/{pid}/task")
         return set(threads) <= set(stopped)
 

@@ -61,12 +61,14 @@ class Workspace:
         """Start ``kvserver`` or ``kvctl``, which appends to the file ``output``."""
 
         def main() -> None:
-            # A collection would copy every page of the parent's objects.
+            # Freeze the inherited objects, because a garbage collection in this forked process would copy all their
+            # memory pages.
             gc.freeze()
             with self.output.open("ab") as output:
                 os.dup2(output.fileno(), 1)
                 os.dup2(output.fileno(), 2)
-            # The trace would lack the data that the kernel copies from file to file.
+            # Make shutil copy with plain reads and writes, because data that the kernel copies between files is not in
+            # the trace.
             vars(shutil).update(_USE_CP_SENDFILE=False, _USE_CP_COPY_FILE_RANGE=False)
             sys.argv = [program, *arguments]
             sys.exit(_PROGRAMS[program]())

@@ -67,7 +67,8 @@ class Cluster:
                 return
 
     def _check_not_rolled_back(self, restarted: Member) -> None:
-        node = copy(restarted.node)  # The check also restricts the node's votes, which could hide a bug.
+        # Check a copy, because the check also restricts the node's future votes, which could hide a bug.
+        node = copy(restarted.node)
         for witness in self.members.values():
             if witness is not restarted:
                 try:

@@ -108,7 +108,9 @@ class ExhaustiveSearch:
             if not transition.only_sends:
                 choices.append((transition, 0))
             elif transition.sent & ~known:
-                return [(transition, 0)]  # It only adds packets, so all other choices remain open after it.
+                # This transition only adds packets to the network, so all other choices remain possible after it. It is
+                # therefore enough to explore this one.
+                return [(transition, 0)]
         for position, (member_id, name) in enumerate(self._scenario.actions):
             action_bit = 1 << position
             if not state.actions_taken & action_bit:

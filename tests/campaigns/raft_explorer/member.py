@@ -126,7 +126,8 @@ class Member:
                 packet = packet._replace(snapshot=replace(packet.snapshot, data=self.applied))
             if packet.type is MessageType.APPEND_RESPONSE and not packet.reject and packet.index:
                 disk = self._durable_log()
-                # An entry of a later term at that index has replaced the acknowledged one.
+                # An entry of a later term at that index would be a different entry, so the acknowledged one would not
+                # be on disk.
                 is_durable = packet.index <= len(disk) and disk[packet.index - 1].term <= packet.term
                 Invariant.DURABLE_ACKNOWLEDGEMENTS.ensure(is_durable, packet)
             self._output.packets.append(packet)

@@ -126,7 +126,8 @@ class RandomRun:
             return episode
         voters = [member_id for member_id, view in cluster.views.items() if member_id in view.conf_state.voters]
         episode = self._draw_episode(voters or list(cluster.members))
-        if cluster.settings.check_quorum:  # Members that still have a leader would ignore the candidate.
+        # With `check_quorum`, members that still have a leader would ignore the candidate.
+        if cluster.settings.check_quorum:
             for member_id in episode.connected:
                 self._step(member_id, "forget_leader")
         self._step(episode.initiator, "campaign")
@@ -138,7 +139,8 @@ class RandomRun:
         initiator = rng.choice(possible_initiators)
         others = [member_id for member_id in self._cluster.members if member_id != initiator]
         rng.shuffle(others)
-        peer_counts = [size // 2, rng.randrange(1, size)]  # The first makes the smallest majority.
+        # The first choice, `size // 2` peers plus the initiator, is the smallest majority.
+        peer_counts = [size // 2, rng.randrange(1, size)]
         if self._profile.changes_members:
             peer_counts.append(3)
         connected = [initiator, *others[: rng.choice(peer_counts)]]
@@ -162,7 +164,9 @@ class RandomRun:
                 "follower write": has_written and member_id != episode.initiator,
             }
             if happened["commit"] and self._chance(0.3):
-                for leader in cluster.leaders():  # A deposed leader does not know about this commit.
+                # Read from every leader, because a deposed leader does not know about this commit and could serve a
+                # stale read.
+                for leader in cluster.leaders():
                     self._read(leader)
             if self._chance(0.05):
                 self._make_requests(episode)

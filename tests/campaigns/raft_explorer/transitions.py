@@ -19,7 +19,7 @@ from tests.campaigns.raft_explorer.member import Member
 IGNORED_ATTRIBUTES = {
     # These are constant, follow from other attributes, or are only reported.
     *("config", "_logger", "_handlers", "_soft_state", "_outstanding", "_witnessed", "leader_commit_index"),
-    # No scenario has ticks.
+    # These attributes depend on ticks, which no scenario uses.
     *("_election_elapsed", "_heartbeat_elapsed", "_election_timeout", "heartbeats", "silent_ticks", "was_active"),
     # No scenario reaches the limit on uncommitted bytes.
     *("bytes_total", "_mark_bytes", "_mark_index", "_bytes_allowed", "_bytes_ceiling"),

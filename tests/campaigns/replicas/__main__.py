@@ -20,7 +20,7 @@ def main() -> int:
     parser.add_argument("--planted", choices=BUGS, help="insert this bug")
     options = parser.parse_args()
 
-    # The campaign imports the store, which copies the limits.
+    # Shrink the limits before importing the campaign, because it imports the store, which copies the limits on import.
     shrink_limits()
     from tests.campaigns.replicas.campaign import run
 

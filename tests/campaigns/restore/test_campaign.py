@@ -21,7 +21,8 @@ CORRECT = [*ORDERS, *RECEIPTS, *reversed(SHIPMENTS), Fact("lock", "first", 7)]
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_restore_loses_no_order_and_every_worker_resumes(tmp_path: Path) -> None:
-    from tests.campaigns.restore.campaign import Campaign  # The application needs fcntl, which Windows lacks.
+    # Import here, because the campaign's application needs `fcntl`, which Windows lacks.
+    from tests.campaigns.restore.campaign import Campaign
 
     outcome = Campaign(tmp_path, seed=1).run(restores=1)
     assert outcome.violations == []

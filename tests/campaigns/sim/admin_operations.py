@@ -100,7 +100,9 @@ class Operator:
             if any(host.has_removed(victim.member_id) for host in self._cluster.hosts if host is not victim):
                 self._cluster.retire(victim)
                 then()
-            else:  # those who do not know yet need it to learn that the removal is committed
+            else:
+                # Keep the removed member running, because the others may need it to learn that its removal is
+                # committed.
                 self._world.after(0.1, partial(removed, result))
 
         self._insist("member_remove", request, errors.MemberNotFoundError, removed, victim)
@@ -140,7 +142,8 @@ class Operator:
             self._call("member_add", request, then=look)
 
         def look(result: Any) -> None:
-            # Whatever was answered: two members agree on nothing before the second one runs, not even that it is there.
+            # Ignore the result, and read the member list with a serializable request. A cluster that has just grown to
+            # two members has no quorum until the second one runs.
             self._call("member_list", rpc_pb2.MemberListRequest(linearizable=False), then=found)
 
         def found(answer: Any) -> None:

@@ -129,7 +129,8 @@ class Governor:
                 result, (errors.UserExistsError, errors.RoleExistsError)
             )
             if steps and isinstance(result, (errors.UserEmptyError, errors.InvalidAuthTokenError)):
-                done = True  # authentication is enabled: an earlier answer was lost
+                # Authentication is already enabled, so an earlier attempt succeeded although its response was lost.
+                done = True
             if done:
                 (steps or users).pop(0)
             self._world.after(0.0 if done else 0.3, partial(self._found, steps, users))

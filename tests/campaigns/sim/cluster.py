@@ -125,7 +125,8 @@ class Cluster:
             snapshot_count=options.snapshot_count,
             snapshot_catchup_entries=options.catchup_entries,
             watch_progress_notify_interval=3,
-            auth_token_ttl=1_000_000,  # clocks jump
+            # The TTL is long so that tokens do not expire when the simulated clocks jump.
+            auth_token_ttl=1_000_000,
             pre_vote=options.pre_vote,
             max_learners=2,
             **budget,
@@ -154,13 +155,14 @@ class Cluster:
         self.hosts.remove(host)
         self.world.after(self.world.between(0, 5), lambda: host.stop("retired"))
 
-    # -- what is checked all the time -----------------------------------------------------------------------------
+    # -- invariants -----------------------------------------------------------------------------------------------
 
     def _port(self, process: Any) -> Port:
         return Port(self.network, process)
 
     def _quorum_of(self, node: RawNode, index: int, term: int) -> tuple[list[ConfState], dict[int, bool]]:
-        # A change may have taken effect in the very step that found entries before it committed.
+        # Accept a quorum of the previous or the current configuration, because a membership change can take effect in
+        # the same step that commits the entries before it.
         holders = {member_id: host.disk.holds(index, term) for member_id, host in self.network.hosts.items()}
         return [self._confs[node.id], node.conf_state], holders
 
@@ -179,7 +181,9 @@ class Cluster:
         raft = host.process.engine.raft
         self._confs[host.member_id] = raft.conf_state
         self.invariants.started(host.member_id, raft.term)
-        self.invariants.check(raft)  # now: a member alone may commit and drop entries of its disk in its first step
+        # Check before the first step, in which a sole voter may commit and compact the entries that it loaded from
+        # disk.
+        self.invariants.check(raft)
 
     def failed(self, host: Host, failure: Exception) -> None:
         """Learn that a member ended by itself."""
@@ -239,8 +243,10 @@ class Cluster:
         with (
             mock.patch.object(limits, "RAFT_LOG_SLACK_ENTRIES", 8),
             mock.patch.object(limits, "LEASE_GRACE_SECONDS", GRACE_SECONDS),
-            mock.patch.object(limits, "EXPIRY_PAUSE_SECONDS_MAX", 10.0),  # so that delays reach it during the storm
-            mock.patch.object(compaction, "SLICE_RECORDS", 2),  # so that much happens between its steps
+            # Lower this limit, so that the delays of the simulated faults can reach it.
+            mock.patch.object(limits, "EXPIRY_PAUSE_SECONDS_MAX", 10.0),
+            # Make compactions take many small steps, so that other events happen between the steps.
+            mock.patch.object(compaction, "SLICE_RECORDS", 2),
             ExitStack() as patches,
         ):
             if self.options.small_slices:

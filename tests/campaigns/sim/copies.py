@@ -86,7 +86,8 @@ class Copies:
         def restore(host: Host, image: Image) -> None:
             stop(host)
             if (process := self._start(host, image, "rollback")) and self._rng.random() < 0.6:
-                self._meet_witnesses(process)  # else heartbeats alone expose it
+                # Simulate handshakes with the peers. In the other runs, heartbeats alone have to reveal the rollback.
+                self._meet_witnesses(process)
 
         if running := self._running():
             host = self._rng.choice([*running, *(one for one in running if one.host.leads)]).host
@@ -197,14 +198,16 @@ class Copies:
             return
         machine, invariants = host.process.engine.machine, self._cluster.invariants
         if machine.conf_state.voters == (host.member_id,):
-            host.stop("switched off")  # it would elect itself, and nobody could know
+            # Stop a copy of a sole voter, because it would elect itself, and no peer could detect that.
+            host.stop("switched off")
         elif committed := invariants.committed.get(machine.applied_index):
             invariants.ensure(machine.applied_term == committed[0], "a copy applied an entry that was overwritten")
 
     def failed(self, host: Host, failure: Exception) -> None:
         """Demand that a fenced copy does not start again."""
         if isinstance(failure, MemberRemovedError):
-            return  # it has applied its own removal, which fences nothing
+            # The copy stopped because it applied its own removal, so it was not fenced.
+            return
         self._world.note("fenced", host.name)
         host.fs.power_loss(self._rng.choice(list(Loss)), self._rng)
         try:

@@ -99,14 +99,16 @@ class FaultInjector:
             self._repair(host)
             self._for_a_while(3, lambda: self._up(host))
         else:
-            self._flipped.pop(host.name, None)  # it did not need that bit
+            # The member started despite any flipped bit, so that bit needs no repair.
+            self._flipped.pop(host.name, None)
 
     def _repair(self, host: Host) -> None:
         """Give a disk space and good sectors, and the bit back that it lost."""
         host.fs.heal()
         path, byte, bit = self._flipped.pop(host.name, ("", 0, 0))
         files = host.fs.image().files
-        if f"{path}.broken" in files:  # a snapshot that was set aside, and there may be no other
+        # The member renamed the corrupt snapshot. Restore its name, because it may be the only snapshot.
+        if f"{path}.broken" in files:
             host.fs.rename(f"{path}.broken", path)
             host.fs.fsync_dir(path.rpartition("/")[0])
         if path in host.fs.image().files:
@@ -164,7 +166,8 @@ class FaultInjector:
         ids = [host.member_id for host in self._cluster.hosts]
         rng.shuffle(ids)
         leader = next((host.member_id for host in self._cluster.hosts if host.leads), 0)
-        if leader and rng.random() < 0.5:  # it is the first whom most kinds are about
+        # Most kinds of partition single out the first member in the list, so often put the leader there.
+        if leader and rng.random() < 0.5:
             ids.remove(leader)
             ids.insert(0, leader)
         size = len(ids)
@@ -253,7 +256,7 @@ class FaultInjector:
         self._world.note("clock jump", host.name, seconds)
         host.clock.change(jump=seconds)
 
-    # -- the end --------------------------------------------------------------------------------------------------
+    # -- ending the faults ----------------------------------------------------------------------------------------
 
     def calm(self) -> None:
         """End all faults for good, and start what is down."""

@@ -90,7 +90,8 @@ class SimExecutor:
         process = self._process
         seconds = process.host.disk_seconds()
         self.undone = work
-        if process.host.world.chance(0.5):  # done soon and reported late
+        # Either do the work now and report it late, or do both late.
+        if process.host.world.chance(0.5):
             result = self._carry_out()
             process.call_after(seconds, lambda: self._end(done, result))
         else:
@@ -212,9 +213,12 @@ class Process:
                 if not self.host.is_copy:
                     self._world.violation = InvariantBrokenError(f"{self.host.name} is fenced: {self.driver.failure}")
             elif self.driver.fault is not None and not isinstance(self.driver.fault, StorageFailedError):
-                self._world.violation = self.driver.fault  # no fault of the disk's
-            if not self.driver._begun:  # else it has applied ahead of the disk, and told nobody
-                self.host.observer.stepped(self.host)  # a leader may have found entries committed, and told others
+                # The failure was not caused by a disk fault, so it is a bug.
+                self._world.violation = self.driver.fault
+            # Check the member's last step, because a leader may have committed entries and notified others. Skip that
+            # if a write is unfinished: the member has then applied entries ahead of its disk, but has not exposed them.
+            if not self.driver._begun:
+                self.host.observer.stepped(self.host)
             self.host.stop("failed")
             self.host.observer.failed(self.host, self.driver.failure)
 
@@ -382,14 +386,17 @@ class Host:
         unsure, self.unsure = self.unsure, None
         received = None if unsure is None or unsure.ready is None else unsure.ready.snapshot
         if received is not None and log.offset >= received.index:
-            disk.install_snapshot(received)  # the word in the log that it counts got there
+            # The interrupted write did persist the WAL record that makes the received snapshot valid.
+            disk.install_snapshot(received)
         elif unsure is not None and unsure.ready is not None and log.offset > disk.last():
-            # So did entries that are applied and left memory already: the same write said that they are committed.
+            # The interrupted write did persist its entries and their commit index, so the restart has already applied
+            # them and dropped them from memory.
             arrived = [entry for entry in unsure.ready.entries if entry.index <= log.offset]
             if arrived:
                 disk.write_entries(arrived)
         certain = disk.last()
-        if unsure is not None and unsure.first_entry_index:  # what that write was about to overwrite may be gone
+        # Entries that the interrupted write was about to overwrite may be gone.
+        if unsure is not None and unsure.first_entry_index:
             certain = min(certain, unsure.first_entry_index - 1)
         if log.offset > disk.last():
             raise InvariantBrokenError(f"{self.name} had entries up to {disk.last()} and starts from {log.offset}")

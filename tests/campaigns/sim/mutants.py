@@ -103,7 +103,8 @@ class Mutant:
                 with self.change():
                     cluster.run()
             except AttributeError:
-                raise  # the change does not fit the code any more: that is no bug found
+                # The mutant's patch no longer fits the code, which must not count as detecting the bug.
+                raise
             except Exception as error:
                 if isinstance(error, FOUND) or error is cluster.world.violation:
                     return seed, f"{type(error).__name__}: {error}"
@@ -114,7 +115,8 @@ class Mutant:
 def _raft(name: str) -> Callable[[], AbstractContextManager[object]]:
     @contextlib.contextmanager
     def change() -> Iterator[None]:
-        # What the others report as committed is a second check of votes, and would hide a bug in the first.
+        # Ignore the committed entries that peers report. They provide a second check on votes, which would hide a bug
+        # in the first.
         without_reports = _replaced(RawNode, "check_acknowledged", _ignoring(committed=(0, 0)))
         with without_reports(), mock.patch.object(assembly, "RawNode", RAFT_MUTANTS[name]):
             yield
@@ -269,7 +271,7 @@ class _ReleasesTooMuch(SimDriver):
         self._wal.release_before(self._wal.position)
 
 
-# name, the change, the runs that have to find it
+# Each mutant has a name, a patch that plants the bug, and the runs that must detect it.
 MUTANTS = [
     Mutant("does not sync what it writes", _replaced(SimFileSystem, "apply", _without_sync), CRASHES),
     *(

@@ -167,7 +167,8 @@ class Port:
                 other.run(partial(other.driver.answer, self._id, kind, payload, answered))
 
         def answered(result: bytes | KvError) -> None:
-            frame = codec.encode_response(0, result)  # errors have to keep their class
+            # Encode and decode the response, to check that errors keep their class on the wire.
+            frame = codec.encode_response(0, result)
             _, result = codec.decode_response(frame[4], frame[codec.HEADER.size :])
             network.world.after(network.delay(), partial(returned, result))
 
@@ -176,7 +177,7 @@ class Port:
             answer(TimeoutConnectionLostError() if lost else result)
 
         network.world.after(network.delay(), arrive)
-        # The connection breaks when the other member dies or is cut off; that shows after a while.
+        # If the other member dies or is cut off, the call fails after a delay, when the broken connection is noticed.
         network.world.after(3.0, partial(answer, TimeoutConnectionLostError()))
 
     def send_snapshot(self, message: Message, chunks: Iterator[bytes], done: Callable[[bool], None]) -> None:

@@ -17,11 +17,11 @@ LOG = [Event(b"lock", 2, KeyValue(b"lock", b"h", 2, 2, 1, 7)), Event(b"lock", 3,
     [
         (13.1, 1.0, [], 99.0, True),
         (12.9, 1.0, [], 99.0, False),
-        (12.9, 2.0, [], 99.0, True),  # the leader's clock ran at double speed
+        (12.9, 2.0, [], 99.0, True),  # The leader's clock ran at double speed.
         (11.4, 2.0, [], 99.0, False),
-        (10.5, 1.0, [10.2], 99.0, True),  # it jumped
-        (10.5, 1.0, [9.0], 99.0, False),  # before the renewal
-        (10.5, 1.0, [], 10.4, True),  # its holder gave it back
+        (10.5, 1.0, [10.2], 99.0, True),  # A clock jumped after the renewal.
+        (10.5, 1.0, [9.0], 99.0, False),  # A clock jumped, but before the renewal.
+        (10.5, 1.0, [], 10.4, True),  # The holder revoked the lease.
     ],
 )
 def test_lease_checker_flags_only_leases_that_expire_early(

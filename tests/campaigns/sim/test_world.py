@@ -19,7 +19,7 @@ def test_simulator_runs_events_due_at_the_same_time_in_the_order_they_were_sched
     def ask(number: int) -> Callable[[], object]:
         return lambda: world.at(due, lambda: happened.append(number))
 
-    # From the second of these times, now + (due - now) is later than due; from the others it is not.
+    # Because of floating-point rounding, `now + (due - now)` exceeds `due` for the second of these times only.
     for number, now in enumerate((0.11915990224210005, 0.1463711942031832, 0.27685875387600417)):
         world.at(now, ask(number))
     world.run_until(1)

@@ -376,7 +376,8 @@ class Campaign:
             for member in self._members:
                 member.kill()
             away = TTL * self._rng.uniform(0.5, 3)
-            await asyncio.sleep(away)  # the length of the outage
+            # The cluster stays down for this long.
+            await asyncio.sleep(away)
             await asyncio.to_thread(self._cluster.start)
             await self._all_go_on("a restart of the cluster")
         return f"the cluster was away for {away:.0f} s"
@@ -417,7 +418,8 @@ class Campaign:
         child = f"child-of-{name}"
         latest = self._traffic.latest
         await self._traffic.until(lambda: latest[child, "number"] > revision, f"the number of a {child}")
-        # Cron is not fair: on a busy machine one process can win every run, so the child gets one without competition.
+        # Cron does not share runs fairly: on a busy machine, one process can win them all. Pause the other processes,
+        # so that the child gets a run.
         with self._outage():
             for program in self._fleet.values():
                 program.send(signal.SIGSTOP)

@@ -76,7 +76,7 @@ class Traffic:
         self._tasks: list[asyncio.Task[None]] = []
         self._collector: asyncio.Task[None] | None = None
 
-    # giving
+    # sending work
 
     async def give(self) -> None:
         """Give work until cancelled."""
@@ -135,7 +135,8 @@ class Traffic:
         calls: set[asyncio.Task[None]] = set()
         try:
             for number in itertools.count():
-                call = asyncio.create_task(self._call(http, f"o{number}"))  # a silent worker holds up nobody
+                # Make each call in its own task, so that an unresponsive worker does not delay the other calls.
+                call = asyncio.create_task(self._call(http, f"o{number}"))
                 calls.add(call)
                 call.add_done_callback(calls.discard)
                 await asyncio.sleep(PAUSE_SECONDS)
@@ -154,7 +155,9 @@ class Traffic:
                     f"http://{worker.address}/{name}", method="POST", body=b"", request_timeout=PATIENCE_SECONDS
                 )
         except (NoInstanceError, HTTPClientError, OSError):
-            return  # the service was silent, or had no answer from the servers; the order may have been taken
+            # The worker did not respond, or could not reach the cluster, so the order may or may not have been
+            # accepted.
+            return
         self._record.given[task] = True
         pid = worker.metadata["pid"]
         self.answered[pid] = time.monotonic()
@@ -169,7 +172,7 @@ class Traffic:
                 f"web worker {pid} has edition {reply['edition']} and calls it current; {newest} was there before"
             )
 
-    # collecting
+    # collecting results
 
     async def collect(self) -> None:
         """Take note of what was done, and remove it, until cancelled."""

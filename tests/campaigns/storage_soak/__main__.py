@@ -30,7 +30,8 @@ def main() -> int:
     directory = Path(tempfile.mkdtemp(prefix="storage-soak-"))
     print(f"data and logs in {directory} stay after a failure", flush=True)
     began = time.monotonic()
-    with redirect_stdout(io.StringIO()) as logs:  # members print the end of their logs when they are closed
+    # Capture stdout, because the members print the ends of their logs when they are closed.
+    with redirect_stdout(io.StringIO()) as logs:
         record = Soak(directory, options.budget_mib * MIB, options.times, options.seed).run()
     violations = record.violations()
     print(record, *dict.fromkeys(violations), sep="\n")

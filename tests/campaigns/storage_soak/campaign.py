@@ -26,7 +26,8 @@ def disk_bytes(directory: Path) -> int:
     """Return the space that a directory takes, preallocated blocks included."""
     total = 0
     for path in directory.rglob("*"):
-        with suppress(FileNotFoundError):  # an old segment or snapshot
+        # The server may delete an old WAL segment or snapshot during the scan.
+        with suppress(FileNotFoundError):
             total += path.stat().st_blocks * 512
     return total
 

@@ -41,7 +41,8 @@ class Load:
         self._rng = Random(seed)
         self._queues = {name: Queue(kv, name, max_tries=1000, retry_delay=0) for name in (ORDERS, RUNAWAY)}
         self._topic = Topic(kv, NEWS, keep_messages=WINDOW + 1)
-        self._early: set[bytes] = set()  # read before their producer had its response
+        # These items reached a consumer before their producer received its response.
+        self._early: set[bytes] = set()
         self._read = {name: asyncio.Event() for name in (ORDERS, NEWS, RUNAWAY)}
         self._counter = 0
         self.paused = False
@@ -75,7 +76,7 @@ class Load:
         self._record.counts[name] += 1
         return True
 
-    # what must never be rejected
+    # operations that a full store must never reject
 
     async def _repeat(self, name: str, step: Callable[[], Awaitable[None]]) -> None:
         while True:

@@ -26,7 +26,8 @@ def test_storage_soak_checker_flags_memory_or_disk_that_keeps_growing(
     record = Record(MIB)
     for third, size in enumerate(mebibytes):
         record.sample("m1", resource, third, size * MIB)
-        record.sample("m1", resource, third, 0)  # while it restarts
+        # A member that is restarting gives a sample of 0, which must not affect the verdict.
+        record.sample("m1", resource, third, 0)
     assert [violation.partition(":")[0] for violation in record.violations()] == verdicts
 
 

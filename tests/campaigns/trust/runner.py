@@ -40,7 +40,7 @@ _SELECTING_VARIABLES = (
 
 def _environment() -> dict[str, str]:
     kept = {name: value for name, value in os.environ.items() if not name.startswith(_SELECTING_VARIABLES)}
-    # Colours would hide pytest's skips from the verdict.
+    # Turn off colours, because their escape codes would keep the verdict from finding pytest's skips in the output.
     return kept | {"PYTHONUNBUFFERED": "1", "PY_COLORS": "0"}
 
 
@@ -48,7 +48,7 @@ async def _execute(root: Path, step: Step, log: Path) -> int:
     supervisor = [sys.executable, "-m", "tests.campaigns.trust.supervisor"]
     priority = ["nice", "-n", "19"] if step.lane is Lane.SIMULATED else []
     with log.open("ab") as output:
-        # Its own process group keeps Ctrl-C from interrupting the supervisor's cleanup.
+        # The supervisor gets its own process group, so that Ctrl-C does not interrupt its cleanup.
         process = await asyncio.create_subprocess_exec(
             *supervisor,
             *priority,
@@ -78,7 +78,7 @@ def _new_log(directory: Path) -> Path:
 
 async def _run_step(root: Path, step: Step) -> Attempt:
     log = _new_log(root / LOGS / step.name)
-    # The code is identified first, so that an edit during the step makes its result stale.
+    # Take the fingerprint of the code first, so that an edit during the step makes the result stale.
     tested = fingerprint(root, step.inputs)
     commit = git(root, "rev-parse", "--short=8", "HEAD")
     began = time.monotonic()
@@ -89,7 +89,7 @@ async def _run_step(root: Path, step: Step) -> Attempt:
     else:
         passed, text = judge(step, status, log.read_text(errors="replace"))
     if not passed:
-        # The next attempt empties the step's directory, but the cause of this failure is still of interest then.
+        # Keep a copy of the failed log, because the next attempt empties the step's directory.
         shutil.copy(log, root / LOGS / f"{step.name}.failed.log")
     return Attempt(
         command=step.command,

@@ -233,7 +233,7 @@ def test_every_input_exists() -> None:
 
 @pytest.fixture(scope="module")
 def import_graph():
-    # The main suite also collects this file, in an environment without the linters.
+    # Import here, because the main suite also collects this file in an environment without grimp.
     import grimp
 
     return grimp.build_graph("kvserver", "tests", include_external_packages=True, cache_dir=None)

@@ -39,7 +39,8 @@ def main() -> None:
 
     results = []
     signals.task_enqueued.connect(lambda task_result, **_: results.append(task_result), weak=False)
-    until(backends["default"]._queues.service.workers)  # only a waiting worker can overtake a commit
+    # Wait for the task workers to start, because only a running worker can start a job before its transaction commits.
+    until(backends["default"]._queues.service.workers)
     browser = Client()
     browser.force_login(User.objects.create_superuser("editor"))
     url = f"/admin/pages/add/home/homepage/{Site.objects.get().root_page_id}/"
@@ -63,11 +64,13 @@ def main() -> None:
     else:
         publish(WORDS)
         setup = f"with Wagtail {wagtail.__version__}, Django {django.__version__} and `on_commit`"
-    until(lambda: all(result.refresh() or result.is_finished for result in results))  # raises for a lost job
+    # `refresh` raises an exception if a job was lost.
+    until(lambda: all(result.refresh() or result.is_finished for result in results))
 
     failed = sum(result.status == "FAILED" for result in results)
     found = sum(f'href="/{word}/"' in browser.get("/search/", {"query": word}).text for word in WORDS)
-    print(  # the site's process cannot import tests.campaigns.summary
+    # Print the summary directly, because the site's process cannot import `tests.campaigns.summary`.
+    print(
         f"Summary: {setup}, {len(results) - failed} of {len(results)} jobs succeeded, "
         f"and {found} of {len(WORDS)} pages were searchable"
     )

@@ -46,10 +46,12 @@ class Message:
     failures: int = 0
     hangs: float = 0
     crashes: int = 0
-    returned_by: str = ""  # "release" or "nack", which the handler calls until the awaited messages are settled
+    # This is "release" or "nack": the method that the handler calls until the `awaited` messages are settled.
+    returned_by: str = ""
     awaited: Sequence[Message] = ()
     fixed_kind: str = ""
-    kills: int = 0  # how many of its crashes have happened
+    # This counts how many of the planned `crashes` have happened so far.
+    kills: int = 0
     id: str = ""
     offset: int = 0
     stored_at: float = math.inf

@@ -103,7 +103,7 @@ class PubSub(Simulation):
             self.network.observe(KEYS.partitions(group.name) + MEMBERS, partial(self._on_member_events, group))
             self.network.observe(KEYS.partitions(group.name) + ASSIGNMENT, self._calls[group].on_assignment_events)
 
-    # who is a member
+    # group membership
 
     def _on_member_events(self, group: GroupLedger, events: list[Event]) -> None:
         for event in events:
@@ -351,7 +351,8 @@ class PubSub(Simulation):
         while not await self.wait_until(lambda: not late(), ISOLATION_SECONDS):
             if not self.fleet.had_fault(None, self.world.now - ISOLATION_SECONDS):
                 self.report("isolation/delay", f"{len(late())} of {len(healthy)} healthy messages wait for other keys")
-                healthy.clear()  # so that the messages which await them let the run end
+                # Clear the list, so that the messages that wait for these healthy ones can finish and the run can end.
+                healthy.clear()
                 return
 
     def _new_message(self, step: Publish, index: int) -> Message:
@@ -379,8 +380,10 @@ class PubSub(Simulation):
         is_endless = self.script.release.max_tries is None
         skipping = asyncio.create_task(self._skip_poison(self._groups[0])) if is_endless else None
         await self.wait_until(lambda: not any(group.waiting for group in self._groups), FINISH_SECONDS)
-        await asyncio.sleep(self._last_call_ends_at - self.world.now)  # an abandoned thread may still take effect
-        # A member also retries the messages that are deleted by now, which the ledger does not wait for.
+        # Wait for the last handler call to end, because an abandoned thread may still have an effect.
+        await asyncio.sleep(self._last_call_ends_at - self.world.now)
+        # A member also retries messages that have since been deleted. The ledger does not wait for those, so allow
+        # extra time.
         await self.converge(self._differences, FINISH_SECONDS if is_endless else CONVERGE_SECONDS)
         if skipping is not None:
             skipping.cancel()

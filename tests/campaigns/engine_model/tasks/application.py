@@ -116,7 +116,8 @@ class Application:
             return
         job, work = self._identify(call)
         now = self._process.world.now
-        tries = call.context.tries + (job.lane.kind == "subscription")  # a delivery counts the earlier ones
+        # Add one for a subscription, because a delivery's `tries` counts only the earlier attempts.
+        tries = call.context.tries + (job.lane.kind == "subscription")
         attempt = Attempt(job, job.history, self._process, tries, now, job.suspicion, self._is_plain(job.lane))
         _attempt.set((attempt, work))
         self._checker.enter(attempt)

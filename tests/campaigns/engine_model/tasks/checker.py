@@ -149,7 +149,8 @@ class Checker:
         lane = attempt.job.lane
         history = attempt.history
         if lane.kind == "subscription":
-            # Only failures count. A crash may lose a commit, and a message's first crash is not attributed to it.
+            # For a subscription, only failed attempts count toward `max_tries`. Crashes allow extra attempts, because a
+            # crash may lose a commit, and a message's first crash is not attributed to that message.
             if self._ledger.work[attempt.job.number].outcome not in ("raise", "poison"):
                 return history.begun
             return lane.max_tries + history.possible_crashes - max(0, history.own_crashes - 1)
@@ -204,7 +205,8 @@ class Checker:
             since = self._ledger.eligible_since(job) + ORDER_SECONDS
             if job.priority < claimed.priority and since < now:
                 self.report("fairness/priority", f"{claimed} is claimed before the more urgent {job}")
-            # Beside a delayed job, one whose id does not tell the time counts as ready when a worker first sees it.
+            # The ids of revived and debounced jobs contain no enqueue time. Relative to a delayed job, such a job
+            # counts as ready from when a worker first sees it, so their order is not checked.
             is_untimed = job.was_dead or self._ledger.work[job.number].is_debounced
             is_comparable = job.due or not claimed.due or not is_untimed
             is_ordered = job.priority == claimed.priority and self._script.workers == 1 and is_comparable
@@ -228,7 +230,8 @@ class Checker:
         self._waits = waits
 
     def _start_seconds(self, lane: Lane) -> float:
-        if lane.kind == "subscription":  # its backoff is not stored
+        if lane.kind == "subscription":
+            # A subscription's retry backoff is not in the store, so allow for the longest possible one.
             return START_SECONDS + RETRY_SECONDS * 4 ** (lane.max_tries - 2)
         if lane.kind == "task":
             return START_SECONDS
@@ -269,7 +272,7 @@ class Checker:
                 return job
         return None
 
-    # rest
+    # checks after the work is done
 
     def check_finished(self) -> None:
         """Check what is left when the work is done."""
@@ -290,9 +293,8 @@ class Checker:
         if len(process.threads) > sum(attempt.is_plain for attempt in busy):
             self.report("rest/threads", f"{process.name} still has {len(process.threads)} threads")
         tasks = sorted(task.get_coro().__qualname__ for loop in process.loops for task in asyncio.all_tasks(loop))
-        tasks = [
-            name for name in tasks if not name.startswith(("KeepaliveHub.", "WatchHub."))
-        ]  # the client stays connected
+        # Ignore the client's own tasks, because the client stays connected.
+        tasks = [name for name in tasks if not name.startswith(("KeepaliveHub.", "WatchHub."))]
         if tasks and not busy:
             self.report("rest/tasks", f"{process.name} still runs {', '.join(tasks)}")
 

@@ -70,7 +70,7 @@ class Job:
     lane: Lane
     id: str
     number: int | None = None
-    state: str = "stored"  # or "dead" or "gone"
+    state: str = "stored"  # One of "stored", "dead" and "gone".
     changed_at: float = 0.0
     key: str = ""
     priority: int = 0
@@ -219,7 +219,8 @@ class Ledger:
         released = []
         for event in events:
             key = event.kv.key.decode()
-            if key.endswith("/"):  # the sentinel of a producer that lost a response
+            # Skip the sentinel key that a producer writes to find out whether a put with a lost response was applied.
+            if key.endswith("/"):
                 continue
             _, name, segment, *rest = key.split("/")
             is_put = event.type == Event.PUT

@@ -197,7 +197,8 @@ def _send(rng: Random, at: float, lane: Lane, shape: str) -> Send:
         send = Send(at, lane.name, seconds=pick([0, 0.01, 0.5]), outcome="poison")
     elif shape == "stream":
         send = Send(at, lane.name, count=pick([6, 14]), every=pick([0.1, 0.3]), seconds=pick([0.01, 0.5]))
-    else:  # long enough for adaptive prefetching, and sometimes for full batches
+    else:
+        # Send enough jobs to trigger adaptive prefetching, and sometimes enough to fill whole batches.
         return Send(at, lane.name, count=pick([45] * 7 + [250]) if lane.kind == "task" else 10, seconds=0.001)
     if lane.kind != "task":
         return send

@@ -115,7 +115,8 @@ class Tasks(Simulation):
         self._checker.check_finished()
 
     async def check_stopped(self) -> None:
-        abandoned_seconds = max(lane.seconds for lane in self.script.lanes)  # of a periodic function
+        # An abandoned run of a periodic function can continue for this long after the stop.
+        abandoned_seconds = max(lane.seconds for lane in self.script.lanes)
         await asyncio.sleep(abandoned_seconds + IDLE_SECONDS)
         for worker in self.fleet.running:
             self._checker.check_stopped(worker)

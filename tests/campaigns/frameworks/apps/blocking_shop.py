@@ -15,5 +15,6 @@ def work(number: int) -> None:
     record_run("began", number)
     while not is_released():
         time.sleep(POLL_SECONDS)
-    with ThreadPoolExecutor() as pool:  # thread pools must still work
+    # This step checks that thread pools still work while the server is shutting down.
+    with ThreadPoolExecutor() as pool:
         pool.submit(record_run, "finished", number).result()

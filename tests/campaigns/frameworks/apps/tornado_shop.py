@@ -29,7 +29,8 @@ async def work(number: int) -> None:
     record_run("began", number)
     while not is_released():  # noqa: ASYNC110, another process creates the file
         await asyncio.sleep(POLL_SECONDS)
-    await asyncio.to_thread(record_run, "finished", number)  # thread pools must still work
+    # This step checks that thread pools still work while the server is shutting down.
+    await asyncio.to_thread(record_run, "finished", number)
 
 
 if __name__ == "__main__":

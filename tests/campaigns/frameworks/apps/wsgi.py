@@ -8,7 +8,8 @@ from flask import Flask
 from recipes.sync import Fire, Leadership, Service
 from tests.campaigns.frameworks.apps import DRAIN, TTL, record
 
-time.sleep(1)  # a real application takes a while to import, and a reload has to bridge that
+# Simulate the slow import of a real application, which a reload has to cope with.
+time.sleep(1)
 
 svc = Service("web", ttl=TTL)
 svc.register(port=int(os.environ["PORT"]), drain=DRAIN)

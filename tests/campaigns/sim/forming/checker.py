@@ -137,7 +137,9 @@ class Checker:
             assert voter
             self._replaces(leader, voter)
         after = voters ^ {single.node_id}
-        if len(after) % 2 == 0:  # the step to an odd number never makes the quorum harder to reach
+        # Check only changes to an even number of voters. A change to an odd number never makes a quorum harder to
+        # reach.
+        if len(after) % 2 == 0:
             demand(2 * sum(self._was_heard(leader, one) for one in after) > len(after), "the majority was given away")
             log, progress = self.records[leader.volume.cluster_id].log[: raft.applied_index], raft.status().progress
             ordered_at = max(entry.index for entry in log if entry.type or entry.data.startswith(log_records.SETTINGS))

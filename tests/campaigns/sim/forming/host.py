@@ -171,7 +171,9 @@ class Host:
                 simulation.checker.promises(self, proposal)
                 volume.promise = proposal
                 if proposal:
-                    simulation.owners[self.id] = self  # it may have the only remaining copy of another machine's disk
+                    # This host now owns the member id, because it may have the only remaining copy of another machine's
+                    # disk.
+                    simulation.owners[self.id] = self
                 self.formation.promised(proposal)
                 simulation.stepped(self)
             case Bootstrap(proposal):

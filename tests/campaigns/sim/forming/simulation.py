@@ -133,7 +133,8 @@ class Simulation:
                 host.heard_at[from_id] = self.ticks[host]
             elif not message.reject:
                 host.acknowledged_at.setdefault(from_id, self.now)
-                self.loading.pop(from_id, None)  # a late answer can make the snapshot needless
+                # A delayed append response can make a snapshot that is in flight unnecessary.
+                self.loading.pop(from_id, None)
         host.raft.step(message)
         host.turn()
         return True
@@ -151,7 +152,8 @@ class Simulation:
 
         self.count("snapshot", message.to_id)
         progress = raft and raft.status().progress.get(message.to_id)
-        if progress and progress.state is ProgressState.SNAPSHOT:  # else it is needless already
+        # Count the member as loading a snapshot only if the leader still considers that snapshot necessary.
+        if progress and progress.state is ProgressState.SNAPSHOT:
             self.loading[message.to_id] = (message.from_id, message.term)
         self.later(arrive, 12)
 
@@ -212,7 +214,8 @@ class Simulation:
             if self.chance(0.2):
                 host.wakes_at = rng.randint(1, 8)
             if day:
-                host.token_ends_at = day + rng.randint(-3, 3)  # by its own calendar
+                # Each host has its own clock, so the token expires at a slightly different time on each.
+                host.token_ends_at = day + rng.randint(-3, 3)
         if self.chance(0.3):
             self.count("relist")
             self._relist(rng.choice(self.hosts))
@@ -316,7 +319,7 @@ class Simulation:
         self._write()
         self._agenda[self.now + 2].append(compact)
 
-    # -- the calm -------------------------------------------------------------------------------------------------
+    # -- recovery after the faults --------------------------------------------------------------------------------
 
     def _calm(self) -> str:
         """Mend network and flags, start all machines, and return how the run ends."""
@@ -366,7 +369,8 @@ class Simulation:
     def _has_disk(self, member_id: int) -> bool:
         host = self.owners[member_id]
         promise = host.volume.promise
-        # A founder that has moved cannot be told from a clone, and so does not start, unless it is listed.
+        # A bootstrap member whose address has changed looks like a clone, so it starts only if its new address is
+        # listed.
         is_suspect = not host.raft and promise and promise.has_moved(host.volume.machine)
         return host.id == member_id and not (is_suspect and host.address not in self._listed)
 

@@ -42,7 +42,8 @@ def main() -> int:
         for kind, quota, disk in ((STORE_PHASES, options.quota_kib << 10, 0), (DISK_PHASES, 0, options.disk_mib * MIB)):
             if chosen := [name for name in kind if name in options.phases]:
                 recovery = Recovery(directory / f"{members}-{chosen[0]}", members, quota, disk, options.seed, report)
-                with redirect_stdout(io.StringIO()):  # members print the end of their logs when they are closed
+                # Discard stdout, because the members print the ends of their logs when they are closed.
+                with redirect_stdout(io.StringIO()):
                     record = recovery.run(chosen)
                 violations += record.violations()
     print(*dict.fromkeys(violations), sep="\n")

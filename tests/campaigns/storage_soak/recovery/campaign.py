@@ -70,7 +70,8 @@ class Recovery:
                 asyncio.run(self._run(phases))
             except* Exception as errors:
                 self._record.errors.append("".join(traceback.format_exception(errors)))
-            for machine in self._machines:  # closing a member deletes its log
+            # Copy the logs, because closing a member deletes its log.
+            for machine in self._machines:
                 shutil.copy(machine.log_path, machine.log_path.with_suffix(".txt"))
         return self._record
 
@@ -103,7 +104,8 @@ async def _check_recovered(harness: Harness, name: str) -> None:
     for machine in harness.cluster.machines:
         check_running(machine)
     await harness.cluster.wait_for_no_alarm()
-    # A new key of this size is never admitted to the reserve.
+    # A new key of this size may not use the quota's reserve, so this put succeeds only if the store has free space
+    # again.
     await until(lambda: harness.put(f"after/{name}", 10_000), "the store does not grow again")
     await harness.check_keys()
     await harness.cluster.compare_hashes()

@@ -57,7 +57,8 @@ class Harness:
         """Repeat a write until the store rejects it and has raised the alarm."""
 
         async def is_full() -> bool:
-            for _ in range(self.record.budget // 1000):  # a write averages several kB
+            # This many writes are enough to fill the store, because an average write has several kilobytes.
+            for _ in range(self.record.budget // 1000):
                 outcome = await write()
                 if not outcome:
                     return outcome is False and bool(await self.cluster.kv.maintenance.alarms())

@@ -121,7 +121,7 @@ async def topic_messages(harness: Harness) -> None:
     stream = _Stream(harness, topic.name)
     consume = partial(topic.consume, "billing", shards=2, max_tries=1000, retry_delay=0.2, ttl=TTL)
     async with harness.coordinating():
-        # The group has to exist: a full store admits no new one.
+        # Create the consumer group first, because a full store rejects the creation of a new group.
         stream.is_failing = False
         async with running(consume().run(stream.handle, concurrency=WORKERS)):
             await until(partial(stream.send, topic.publish_many), "publishing fails")
