@@ -126,7 +126,8 @@ def choose(cases: Sequence[Case], only: str, large: bool) -> list[Case]:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the benchmarks."""
     options = _parser().parse_args(arguments)
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # the servers end with it
+    # Turn SIGTERM into a normal exit, so that the cleanup code stops the child processes.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     use_etcd(options.etcd or newest().etcd)
     if options.quick:
         options.rounds, options.seconds = 1, 1

@@ -203,7 +203,8 @@ def blocking_update(sides: Sides, key: str) -> Iterator[Work]:
     sides.runner.run(store_schema(sides.other, key))
     store = sync.ConfigStore(sides.stack.enter_context(sync.Client(sides.endpoint, timeout=TIMEOUT_SECONDS)), key)
     for number in range(CHANGES):
-        sys.setprofile(threading.getprofile())  # Here the main thread belongs to the measured side.
+        # The blocking update runs on the main thread, so profile that thread too during the call.
+        sys.setprofile(threading.getprofile())
         store.update({"level": number})
         sys.setprofile(None)
         sides.profiler.wait_until_idle()
@@ -262,7 +263,8 @@ def main() -> int:
         for number, row in enumerate(ROWS):
             with sides.stack:
                 works = list(row.measure(sides, f"row-{number}"))
-            # The first changes fill caches, and threads interleave in several ways, so this takes the lower quartile.
+            # Take the lower quartile, because the first changes fill caches, and the counts vary with thread
+            # scheduling.
             work = Work(*(sorted(counts)[CHANGES // 4] for counts in zip(*works, strict=True)))
             is_missed = any(map(operator.gt, work, row.limits or ()))
             has_missed |= is_missed

@@ -53,8 +53,8 @@ class RedisGroup(Group):
     def __init__(self, endpoints: str) -> None:
         from channels_redis.core import RedisChannelLayer
 
-        # With its default capacity of 100, it would drop part of a burst.
         host = {"address": f"redis://{endpoints}", "socket_timeout": None}
+        # With its default capacity of 100 messages, the channel layer would drop part of a burst.
         self.layer = RedisChannelLayer([host], capacity=2 * BURST_SENDERS * BURST_SENDS_EACH)
 
 

@@ -196,7 +196,8 @@ class Renewals(LeanConnection):
         start, end = position, len(data) if self._window > WINDOW_LOW_BYTES else 0
         requests = []
         while position + 9 <= end:
-            stop = position + 9 + data[position + 2]  # none that is known has more than 255 bytes
+            # Read only the low byte of the frame's length, because no known response is longer than 255 bytes.
+            stop = position + 9 + data[position + 2]
             request = self._known.get(data[position:stop])
             if request is None:
                 break
@@ -254,7 +255,8 @@ async def keepalive(endpoint: str, *, connections: int, streams: int, seconds: f
         for lease_id in ids:
             connection.renew(lease_id)
         connection.flush()
-    while sum(connection.answers for connection in opened) < connections * streams:  # once, unless the server stalls
+    # This loop runs once, unless the server stalls before it has renewed every lease.
+    while sum(connection.answers for connection in opened) < connections * streams:
         if time.perf_counter() - began > IDLE_SECONDS_MAX:
             raise TimeoutError(f"the server has not renewed each lease in {IDLE_SECONDS_MAX} s")
         with suppress(TimeoutError):

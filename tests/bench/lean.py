@@ -123,11 +123,12 @@ class LeanConnection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    # -- receiving: hot -----------------------------------------------------------------------------------------------
+    # -- receiving (hot path) -----------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Greet."""
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's derive from nothing of asyncio
+        # The cast is needed because uvloop's transports do not inherit from asyncio's classes.
+        self._transport = cast("asyncio.Transport", transport)
         settings = struct.pack(">HIHI", 4, WINDOW_MAX, 2, 0)
         grant = frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW_MAX - 65535))
         self._transport.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0, settings) + grant)
@@ -249,7 +250,8 @@ class LeanConnection(asyncio.Protocol):
     def _fail(self, reason: str) -> None:
         if not self.closed.done():
             self.closed.set_exception(LeanError(reason))
-            self.closed.exception()  # seen, also if nobody waits
+            # Mark the exception as retrieved, so that asyncio does not log it if no task awaits the future.
+            self.closed.exception()
 
 
 async def until(done: asyncio.Future[None], connections: Sequence[LeanConnection]) -> None:

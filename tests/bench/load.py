@@ -83,7 +83,8 @@ def h2load_command(
         f"--warm-up-time={1000 * WARM_UP_SECONDS:.0f}ms",
         f"-c{connections}",
         f"-m{streams}",
-        *(["--npn-list=h2"] if url.startswith("https:") else []),  # it would take HTTP/1.1 too, as browsers do
+        # Offer only HTTP/2. By default, h2load also offers HTTP/1.1, as browsers do.
+        *(["--npn-list=h2"] if url.startswith("https:") else []),
         "-d",
         body,
         "-H",

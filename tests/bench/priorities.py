@@ -38,4 +38,5 @@ def _be_nice(niceness: int) -> None:
             try:
                 os.setpriority(os.PRIO_PROCESS, int(thread.name), niceness)
             except ProcessLookupError:
-                continue  # it has ended
+                # The thread has exited since it was listed.
+                continue

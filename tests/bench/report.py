@@ -110,7 +110,7 @@ def summary(rows: Sequence[Row]) -> str:
     return "\n".join(lines)
 
 
-# -- where it ran ------------------------------------------------------------------------------------------------------
+# -- the machine that ran the benchmark --------------------------------------------------------------------------------
 
 
 def file_system(path: Path) -> str:

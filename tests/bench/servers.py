@@ -102,7 +102,8 @@ class BenchServer:
     def start(self, seconds_max: float = 300.0) -> None:
         """Start the process and wait until it serves."""
         self.process.start(wait=False)
-        if self.door != TLS_ALONE:  # its pages are elsewhere
+        # With `TLS_ALONE`, the HTTP endpoints are on another port, so the HTTP readiness check cannot be used.
+        if self.door != TLS_ALONE:
             self.process.wait_ready(seconds_max)
         self.channel = self._open_channel()
         if not is_reached(self.channel, seconds_max):

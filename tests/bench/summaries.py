@@ -100,13 +100,15 @@ def _figures(quote: Quote, places: Places) -> Figures | None:
         if line[:1] != [quote.row]:
             continue
         if quote.table == "calls":
-            ours, theirs, ratio = line[-3:]  # the columns of three members
+            # The last three columns hold the figures for a cluster of three members.
+            ours, theirs, ratio = line[-3:]
             return Figures("3", ours + quote.unit, theirs + quote.unit, ratio) if ours else None
         if quote.table in _CLUSTER_COLUMNS:
             ratio, ours, theirs = re.findall(r"[\d.]+", line[_CLUSTER_COLUMNS[quote.table]])
             return Figures("3", f"{ours} ms", f"{theirs} ms", ratio)
         _, peer, ours, theirs, ratio = line[:5]
-        if re.sub(r", (push|pull).*", "", peer) == quote.peer:  # either kind of consumer may have been the faster
+        # Ignore the consumer type in the peer's name, because the table shows whichever of push and pull was faster.
+        if re.sub(r", (push|pull).*", "", peer) == quote.peer:
             return Figures("1", _with_unit(ours), _with_unit(theirs), ratio)
     return None
 

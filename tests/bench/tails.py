@@ -59,7 +59,8 @@ class Tail(Case):
             time.sleep(SETTLE_SECONDS)
             probe = cleanup.enter_context(load.Companion(self._probe_command(server.endpoint, server.ca_file)))
             steps = server.metric_buckets(STEP)
-            time.sleep(0.1)  # reading the metrics is a step, too
+            # Serving the metrics also occupies the server's event loop, so let that finish before measuring.
+            time.sleep(0.1)
             begin = time.monotonic()
             times = 0
             with behind_servers():

@@ -140,7 +140,8 @@ async def test_fixed_rate_load_generator_keeps_the_original_schedule_after_a_sta
 
     def ask(number: int, due: float) -> None:
         if number == 5:
-            time.sleep(0.1)  # the machine has no time for the generator
+            # Simulate a busy machine on which the load generator is not scheduled for a while.
+            time.sleep(0.1)
         asked.append(due)
 
     await paced.keep_pace(ask, 0.01, lambda due: bool(asked) and due > asked[0] + 0.075)
@@ -193,4 +194,5 @@ def test_bench_load_generators_report_their_work_on_a_real_node() -> None:
         with urllib.request.urlopen(f"{node.client_url}/metrics", timeout=60) as response:
             renewed = re.search(r"^etcd_debugging_lease_renewed_total (\S+)$", response.read().decode(), re.MULTILINE)
         assert renewed is not None
-        assert 100 <= done["answers"] <= float(renewed[1]) <= done["answers"] + 100  # one under way on each stream
+        # The server may have counted up to 100 more renewals, because one can be in flight on each stream.
+        assert 100 <= done["answers"] <= float(renewed[1]) <= done["answers"] + 100

@@ -25,7 +25,7 @@ def has_pinned_dependencies() -> bool:
 @pytest.mark.skipif(not has_pinned_dependencies(), reason="the counts include the calls within dependencies")
 @pytest.mark.skipif(sys.platform != "linux", reason="the event loops of other systems make other calls")
 def test_readers_and_updates_stay_within_their_counts() -> None:
-    # It needs a new process, because log handlers, tracing and the threads of other tests would add calls.
+    # The benchmark runs in a new process, because log handlers, tracing and other tests' threads would add calls.
     adds_calls = ("PYTHONASYNCIODEBUG", "PYTHONDEVMODE", "COVERAGE_", "COV_CORE_")
     with EmbeddedNode() as node:
         result = subprocess.run(

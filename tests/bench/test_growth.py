@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, not_on_windows("does not 
 
 
 def test_every_operation_stays_within_its_limit_of_growth() -> None:
-    # It needs a new process, because the simulation replaces clocks and threads permanently.
+    # The benchmark runs in a new process, because its simulation replaces clocks and threads permanently.
     result = subprocess.run(
         [sys.executable, "-m", "tests.bench.growth"],
         cwd=Path(__file__).parents[2],

@@ -84,7 +84,7 @@ def test_a_run_of_one_server_load_changes_only_its_rows() -> None:
     puts = tuple(case for case in CLUSTER if pages.words(case.name) == summaries.PUTS.row)
     before = pages.present_places()
 
-    # A summary is rewritten only if all its rows are of one version.
+    # A summary table is rewritten only if all its rows come from the same version, so the run uses the page's version.
     version = before["three-members"].rpartition("from version ")[2].strip().removesuffix(".")
     run = run_of(puts, 3) | {"scope": f'"{summaries.PUTS.row}"'}
     run["environment"]["kvserver"] = version

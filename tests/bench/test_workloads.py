@@ -34,7 +34,8 @@ def test_client_library_benchmark_measures_reads_locks_and_queue_workers_on_a_re
     for rate in (rates.ASYNC_LOCK, replace(rates.QUEUE_THREADS, processes=2)):
         before = server.revision()
         done = 0.2 * rates.measure(rate, rate.program, server.endpoint, 0.2)
-        most_a_revision = 10 if rate.backlog else 1  # one txn claims for all threads of a worker
+        # A queue worker can claim items for all of its threads in a single txn.
+        most_a_revision = 10 if rate.backlog else 1
         assert done < most_a_revision * (server.revision() - before)
 
 

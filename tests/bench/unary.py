@@ -62,9 +62,8 @@ class H2Load(Case):
         """Run once."""
         body = settings.directory / f"{self._slug}.bin"
         body.write_bytes(load.grpc_body(self._body))
-        server.call(
-            self._path, self._body, token=server.token
-        )  # h2load looks at HTTP statuses only; this fails if gRPC's is not 0
+        # Check the gRPC status with one call first, because h2load checks only HTTP statuses.
+        server.call(self._path, self._body, token=server.token)
         before = server.revision()
         rate, requests = load.h2load(self._command(server.url, settings, str(body), server.token))
         written = server.revision() - before

@@ -56,7 +56,7 @@ def run(server: BenchCluster, case: Case, settings: Settings) -> list[float]:
     rate = case.run(server, settings)[case.metrics[0].name]
     after = cpu_seconds(server.process.pid), sum(map(cpu_seconds, others)), _generator_seconds()
     loaded, rest, generator = (1e6 * (end - begin) for begin, end in zip(before, after, strict=True))
-    # Warming up costs processor time, and is not counted in the rate.
+    # Include h2load's warm-up in the number of requests, because the measured CPU time includes it too.
     requests = rate * (settings.seconds + (WARM_UP_SECONDS if isinstance(case, H2Load) else 0))
     return [rate, loaded / requests, rest / requests, (loaded + rest + generator) / requests]
 

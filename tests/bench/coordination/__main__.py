@@ -82,7 +82,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if missing := servers.missing():
         print("The comparison of the five recipes is left out.", *missing, sep="\n  ", file=sys.stderr)
         return int(options.write)
-    from tests.bench.coordination.rows import rows  # imports the peers' libraries
+    # This import comes after the check, because it loads the libraries of the compared products.
+    from tests.bench.coordination.rows import rows
 
     known = rows(options.backlog)
     chosen = [row for row in known if any(words.lower() in row.name for words in options.only or [""])]
@@ -106,7 +107,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for _ in range(options.rounds):
             began = time.monotonic()
             _add_round(run, chosen, running, relays)
-            options.json.write_text(json.dumps(run, indent=1))  # an interrupted run keeps its whole rounds
+            # Save after every round, so that an interrupted run keeps its completed rounds.
+            options.json.write_text(json.dumps(run, indent=1))
             if time.monotonic() - began > deadline - time.monotonic():
                 break
     print(*tables(run).values(), sep="\n\n")
@@ -114,5 +116,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # the servers end with it
+    # Turn SIGTERM into a normal exit, so that the cleanup code stops the child processes.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     sys.exit(main())

@@ -140,7 +140,8 @@ class NatsPush(Broker):
         async def on_message(message: nats.aio.msg.Msg) -> None:
             await handler(Event.model_validate_json(message.data))
 
-        await self._stream.subscribe(self.topic, queue=group, cb=on_message)  # acknowledges after the callback
+        # The NATS client acknowledges each message after the callback returns.
+        await self._stream.subscribe(self.topic, queue=group, cb=on_message)
         await asyncio.Future()
 
 
@@ -151,7 +152,8 @@ class NatsPull(NatsPush):
         config = ConsumerConfig(ack_policy=AckPolicy.NONE, mem_storage=True)
         consumer = await self._stream.pull_subscribe(self.topic, config=config)
         while True:
-            with suppress(TimeoutError):  # no message yet
+            # The fetch times out if no message has arrived yet.
+            with suppress(TimeoutError):
                 for _ in await consumer.fetch(page):
                     received()
 

@@ -161,4 +161,5 @@ def discover(kind: type[Coordinator], meter: Meter) -> None:
         began = time.monotonic()
         with instance.registered():
             meter.latency(arrivals.get() - began)
-        arrivals.get()  # its removal
+        # Wait until the reader has also seen the instance's removal.
+        arrivals.get()

@@ -138,7 +138,8 @@ def measure(load: Load, server: ServerProcess, seconds: float, relay: ServerProc
     receiver, sender = multiprocessing.Pipe(duplex=False)
 
     def run() -> None:
-        gc.freeze()  # no product pays for the modules of the others
+        # Exclude the loaded modules from garbage collection, so that no product is slowed down by the others' objects.
+        gc.freeze()
         try:
             if inspect.iscoroutine(work := load(Meter(server, seconds, sender.send, relay))):
                 asyncio.run(work)

@@ -62,7 +62,8 @@ class Relay:
     def _receive(self, source: socket.socket, due: float) -> None:
         try:
             chunk = source.recv(CHUNK_BYTES)
-        except ConnectionError:  # Every run ends by killing its client.
+        except ConnectionError:
+            # A reset is expected, because every run ends by killing its client.
             chunk = b""
         self._in_flight.append((due, self._destinations[source], chunk))
         if not chunk:
@@ -73,7 +74,8 @@ class Relay:
         if destination not in self._destinations:
             return
         if chunk:
-            with suppress(ConnectionError):  # The next read of this socket ends the connection.
+            # The error can be ignored, because the next read from this socket fails too and closes the connection.
+            with suppress(ConnectionError):
                 destination.sendall(chunk)
         else:
             del self._destinations[destination]

@@ -63,7 +63,8 @@ def started_cluster(program: Sequence[str], members: int, *, is_secured: bool) -
         secured = SecuredCluster(Path(directory), members)
         for member in secured:
             member.program = program
-        # The members print the ends of their logs when they close, and the standard output is for the table.
+        # The members print the ends of their logs when they close. Send those to stderr, because stdout is for the
+        # table.
         with redirect_stdout(sys.stderr), secured:
             yield secured
 
@@ -145,12 +146,14 @@ def main() -> int:
         become_router()
     elif "outage" in arguments.rows:
         restart_in_network_namespace()
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each restart compiles the server, unlike an installed one
+    # Allow bytecode caching, as in a real installation. Otherwise, each restart would compile the server again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     columns = []
     for kind, size in product(arguments.kinds, arguments.sizes):
         compared = [Results(release, kind, size) for release in arguments.releases]
         columns += compared
-        # In turns, a change in the machine's speed affects all releases alike. Only the failures are repeated.
+        # Alternate between the releases, so that a change in the machine's speed affects them all equally. After the
+        # first turn, only the failure scenarios are repeated.
         for turn, results in product(range(arguments.turns), compared):
             rows = [row for row in arguments.rows if turn == 0 or row in FAILURE_LABELS]
             if results.release != CURRENT:

@@ -133,7 +133,8 @@ class HandlerScenario(Scenario):
         costs.shards = self._wait_for_shard_owners() - began
         costs.new_tasks = fleet.wait_for(tasks) - began
         costs.running_task = fleet.wait_for([f"task {held}"]) - began
-        # Not timed: a shard's first message after a crash runs alone in its process, which hundreds share here.
+        # This wait is not timed. After a crash, a shard's first message is handled alone in its process, and here
+        # hundreds of instances share one process.
         fleet.wait_for(messages)
         costs.leader = fleet.wait_for(["leader"]) - began
 

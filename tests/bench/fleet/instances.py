@@ -114,9 +114,12 @@ async def main(endpoints: str, ttl: int) -> None:
 
 
 if __name__ == "__main__":
-    # With the tasks of hundreds of instances, a full collection stops the process for seconds.
+    # Make full garbage collections rare. With the tasks of hundreds of instances, each one pauses the process for
+    # seconds.
     gc.set_threshold(10_000, 10, 1_000_000)
-    # The thread that renews leases waits this long for the GIL at each system call, and serves hundreds here.
+    # Shorten the GIL switch interval. The thread that renews the leases of hundreds of instances waits this long for
+    # the GIL after each system call.
     sys.setswitchinterval(0.0005)
-    logging.basicConfig(level=logging.ERROR)  # every instance warns of the outage that the benchmark causes
+    # Hide warnings, because every instance would warn about the outage that the benchmark causes.
+    logging.basicConfig(level=logging.ERROR)
     asyncio.run(main(sys.argv[1], int(sys.argv[2])))

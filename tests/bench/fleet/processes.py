@@ -53,7 +53,8 @@ class Fleet:
         self._handshakes_file.touch()
         for number in range(processes):
             command = [sys.executable, "-P", handshakes.__file__, str(self._handshakes_file), *program]
-            # In a session of its own, as on a machine of its own. It exits when its input closes.
+            # Each process gets its own session, as if it ran on its own machine. It exits when its standard input
+            # closes.
             process = subprocess.Popen(
                 command,
                 stdin=subprocess.PIPE,
@@ -110,6 +111,7 @@ class Fleet:
             process.kill()
         for process, reader in zip(self.processes, self._readers, strict=True):
             reader.join()
-            with process:  # closes the pipes
+            # Leaving this block closes the process's pipes.
+            with process:
                 process.wait()
         self._directory.cleanup()

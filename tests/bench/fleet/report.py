@@ -164,7 +164,8 @@ def _targets(results: Results, columns: list[Results]) -> Iterator[tuple[str, fl
             "messages": MESSAGES_PER_SECOND_MAX,
             "server_core": CORE_PERCENT_MAX.get(results.size, 100),
             "lost_idle": 0,
-            "replace_kb": smallest.costs.replace_kb * (results.size / smallest.size),  # linear at worst
+            # The traffic for replacing an instance may grow at most linearly with the size of the fleet.
+            "replace_kb": smallest.costs.replace_kb * (results.size / smallest.size),
         }
         for name, limit in limits.items():
             yield COST_LABELS[name][0], getattr(results.costs, name), limit

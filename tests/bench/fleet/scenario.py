@@ -145,7 +145,8 @@ class Scenario(ABC):
             if run < runs:
                 self._wait_until_idle()
             else:
-                time.sleep(self._ttl)  # a lease that was given up may not have expired yet
+                # Wait for one TTL, because a lease that its client has abandoned may not have expired yet.
+                time.sleep(self._ttl)
             remaining = set(self._client.leases())
             recovery.lost = len(leases - remaining)
             leases = remaining
@@ -164,13 +165,15 @@ class Scenario(ABC):
         with failure(self._cluster) as ended_at:
             ready = time.monotonic()
             began = ended_at or began
-            # Unlike the probe's writes, a read is resent if it goes to the connection of the failed member.
+            # Read before the probe writes. The client retries a read that was sent to the failed member, but not a
+            # write.
             self._poll("probe")
             works = self._wait_until_working(probe)
             resumed = self._watchers_at_start * RESUMED_SHARE
             wait_for_each(["the fleet"], lambda _: self._watchers() >= resumed, "lacks watches", POLL_SECONDS)
             resumed_at = time.monotonic()
-            time.sleep(RECHECK_SECONDS_MAX)  # Views check their keys after a random delay, which is part of the cost.
+            # Include the clients' rechecks of their watched keys in the cost. They happen after a random delay.
+            time.sleep(RECHECK_SECONDS_MAX)
             cpu = cluster_cpu_seconds(self._cluster) - cpu_before
             handshakes = self._fleet.handshakes()
             started = (handshakes.started - handshakes_before.started) / self._size

@@ -100,7 +100,9 @@ def throttled(
     clock = cpu_clock(server.pid)
 
     def throttle() -> None:
-        with suppress(PermissionError):  # If this thread wakes late, the server overruns and is stopped for seconds.
+        # Use real-time priority if permitted. If this thread wakes late, the server exceeds its quota, and is then
+        # stopped for seconds.
+        with suppress(PermissionError):
             os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
         checked_at, used = time.monotonic(), time.clock_gettime(clock)
         credit = quota

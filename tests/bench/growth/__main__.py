@@ -25,7 +25,7 @@ WARM_UP_SIZE = 4
 
 def check(row: Row, prefixes: Sequence[str], folder: Path) -> bool:
     """Print a row's costs, and return whether they are within its limits."""
-    # Imports on first use would add to the cost of the smaller size, and so hide growth.
+    # Warm up first, because lazy imports would add to the cost of the smaller size, and so hide growth.
     Trial(row, prefixes, folder).run(WARM_UP_SIZE)
     costs = [Trial(row, prefixes, folder).run(size) for size in (row.size, FACTOR * row.size)]
     cells = [row.name, f"{row.size:,}", "bytes" if row.counts_bytes else "calls"]
@@ -46,7 +46,7 @@ def main() -> int:
     rows = [(row, table.PREFIXES) for table in TABLES for row in table.ROWS if only in row.name]
     if not rows:
         parser.error(f"no row's name contains {only!r}")
-    # The hash seed decides the order of sets.
+    # Restart with a fixed hash seed, so that the iteration order of sets is reproducible.
     if os.environ.get("PYTHONHASHSEED") != "0":
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     gc.disable()

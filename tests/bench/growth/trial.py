@@ -73,7 +73,8 @@ def recorded_denials() -> Iterator[list[ClientError]]:
 
     def record(error: ClientError, *args: Any, **options: Any) -> None:
         initialize(error, *args, **options)
-        # A client that watches an empty range tries to read any key at all, by which to recognize the store later.
+        # Ignore one expected denial: a client that watches an empty range tries to read an arbitrary key, which it
+        # later uses to recognize the store.
         if error.code == Code.PERMISSION_DENIED and "may not read all keys" not in error.message:
             denials.append(error)
 

@@ -118,7 +118,8 @@ def beside(fill: Callable[[Trial, int], Awaitable[None]], create: Callable[[Tria
 
 ROWS = [
     Row("put with a lease", "keys of the lease", 100, put_with_lease),
-    # One check covers keys under one prefix, so only the allocated bytes would show that it visits all of them.
+    # This row counts allocated bytes. Keys under one prefix need only one permission check, so a call count would not
+    # reveal a scan of all of them.
     Row(
         "put with a lease",
         "keys of the lease under one prefix",

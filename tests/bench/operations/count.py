@@ -12,7 +12,8 @@ def main(endpoint: str, only: str) -> None:
     """Run the rows that have ``only`` in their name."""
     meter = Meter()
     meter.install()
-    from tests.bench.operations.loads import ROWS, Loads  # the library must find the meter's clock
+    # Import the library only now, because it binds the clock functions that `meter.install` has just replaced.
+    from tests.bench.operations.loads import ROWS, Loads
 
     loads = Loads(meter, endpoint)
     calls = {}

@@ -53,10 +53,14 @@ class Loads:
         return sync.Client(self._endpoint, timeout=LONG_SECONDS)
 
     def _repeat(self, operation: Callable[[], object]) -> None:
-        operation()  # connects
+        # The first call opens the connection, and is not counted.
+        operation()
         self._meter.expect(REPEATS, warm_up=REPEATS_WARM_UP)
-        self._meter.clock.set_slowdown(SLOWDOWN)  # only a busy client sends its requests from the calling thread
-        # The calling thread waits on a real clock, and would hand its request to the loop on a busy machine.
+        # Slow the clock so that the client seems busy, because only a busy client sends requests from the calling
+        # thread.
+        self._meter.clock.set_slowdown(SLOWDOWN)
+        # Lengthen the calling thread's wait, which uses the real clock. On a busy machine, the wait would otherwise
+        # time out, and the request would move to the event loop.
         with patch("recipes.client.transport.direct_connection.WAIT_SECONDS", 4):
             while not self._meter.finished.is_set():
                 operation()
@@ -197,7 +201,7 @@ ROWS: dict[str, Load] = {
     "lock cycle, async": Loads.async_lock,
     "setting": Loads.setting,
     "setting, by put": partial(Loads.setting, by_put=True),
-    # These come last, because the import would also affect the rows after them.
+    # These rows come last, because importing FastAPI would also affect any rows after them.
     "group, async, beside FastAPI": partial(_beside_fastapi, partial(Loads.group, handler="async")),
     "empty task, beside FastAPI": partial(_beside_fastapi, Loads.task),
 }

@@ -21,7 +21,9 @@ class SlowClock:
 
     def __init__(self) -> None:
         self._real = time.monotonic
-        self._line = (0.0, 0.0, 1)  # a real time, the time shown then, and the slowdown; other threads read it at once
+        # This holds a real time, this clock's reading at that time, and the slowdown. It is one tuple so that other
+        # threads read all three atomically.
+        self._line = (0.0, 0.0, 1)
 
     def install(self) -> None:
         """Replace this process's clocks. The library binds them when it is imported, so this has to come first."""
@@ -72,7 +74,8 @@ class Meter:
         before = self._done
         self._done += operations
         if before < 0 <= self._done:
-            self._operations -= self._done  # a batch may reach beyond the warm-up
+            # The batch that ends the warm-up may include further operations. Deduct them, as they were not measured.
+            self._operations -= self._done
             self._done = 0
             self.clock.set_slowdown(SLOWDOWN)
             self._is_counting = True

@@ -73,7 +73,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if missing := _missing():
         print("The outbox is left out.", *missing, sep="\n  ", file=sys.stderr)
         return int(options.write)
-    tempfile.tempdir = str(options.dir.resolve())  # for the data of all servers
+    # All servers keep their data in temporary directories, so this puts that data under `--dir`.
+    tempfile.tempdir = str(options.dir.resolve())
     with tempfile.TemporaryDirectory() as scratch:
         facts = report.machine_facts(Path(scratch)) | {"others": _versions()}
     run = {"environment": facts, "rounds": options.rounds, "outbox": {}}
@@ -87,5 +88,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # the servers end with it
+    # Turn SIGTERM into a normal exit, so that the cleanup code stops the child processes.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     sys.exit(main())

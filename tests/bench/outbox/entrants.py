@@ -107,7 +107,8 @@ def deploy(
         engine = create_engine(url, poolclass=NullPool)
         stack.callback(database.execute, f"DROP DATABASE {engine.url.database} WITH (FORCE)")
         entrant.fill(engine, rows)
-        database.execute("CHECKPOINT")  # so that the backlog is not written to the disk during the run
+        # Flush the backlog to disk now, so that PostgreSQL does not do so during the measurement.
+        database.execute("CHECKPOINT")
         server = stack.enter_context(entrant.server(data_dir=Path(stack.enter_context(TemporaryDirectory()))))
         program = Path(__file__).with_name(f"{entrant.module}.py")
         command = [sys.executable, "-P", str(program), entrant.argument, server.endpoint, url]

@@ -41,7 +41,8 @@ def _database_cpu_seconds(database: PostgreSQL) -> float:
     """Return the CPU time of PostgreSQL's running processes."""
     total = 0.0
     for child in Path(f"/proc/{database.pid}/task/{database.pid}/children").read_text().split():
-        with suppress(FileNotFoundError, ProcessLookupError):  # its connection has just ended
+        # A PostgreSQL backend process can exit at any time, when its connection closes.
+        with suppress(FileNotFoundError, ProcessLookupError):
             total += cpu_seconds(int(child))
     return total
 
@@ -88,7 +89,8 @@ def latency(relay: Entrant, database: PostgreSQL) -> list[float]:
             return float(deployment.processes[0].stdout.readline()) - began
 
         with service:
-            time_one()  # waits for the relay's start
+            # Discard the first measurement, because it includes the relay's startup.
+            time_one()
             times = [time_one() for _ in range(TIMED_COMMITS)]
         engine.dispose()
     return [median(times), quantiles(times, n=10)[-1]]
@@ -96,7 +98,8 @@ def latency(relay: Entrant, database: PostgreSQL) -> list[float]:
 
 def idle_queries(entrants: Sequence[Entrant], seconds: float) -> dict[str, float]:
     """Return the statements per second with an empty table, by entrant. They include BEGIN, COMMIT and ROLLBACK."""
-    with PostgreSQL() as database, ExitStack() as stack:  # a server of its own, since counting slows it down
+    # Use a separate PostgreSQL server, because counting statements slows it down.
+    with PostgreSQL() as database, ExitStack() as stack:
         database.execute("ALTER SYSTEM SET shared_preload_libraries = 'pg_stat_statements'")
         database.kill()
         database.start()

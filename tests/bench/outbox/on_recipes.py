@@ -44,7 +44,9 @@ def fill(engine: Engine, rows: int) -> None:
         outbox.publish(connection, TOPIC, PAYLOAD, key="KEY")
         connection.execute(COPY_ROWS, {"rows": rows, "keys": KEYS})
         connection.execute(text("ANALYZE recipes_outbox"))
-        connection.connection.commit()  # the driver's own commit starts no monitor in this process
+        # Commit through the driver, because a commit through SQLAlchemy would start the outbox's monitor in this
+        # process.
+        connection.connection.commit()
 
 
 def report_time(message: str) -> None:

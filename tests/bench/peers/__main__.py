@@ -50,12 +50,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 elapsed = time.monotonic() - began
                 print(f"{elapsed:4.0f} s  {name}: {result.rate:,.0f}/s, {cores(result)} cores", file=sys.stderr)
             run["rounds"] = number + 1
-            options.json.write_text(json.dumps(run, indent=1))  # an interrupted run keeps its whole rounds
+            # Save after every round, so that an interrupted run keeps its completed rounds.
+            options.json.write_text(json.dumps(run, indent=1))
     found = tables(run)
     print(found["peer-machine"], found["peers"], found["last-release"], sep="\n\n")
     return pages.main([str(options.json)]) if options.write and not code else code
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # the servers end with it
+    # Turn SIGTERM into a normal exit, so that the cleanup code stops the child processes.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     sys.exit(main())

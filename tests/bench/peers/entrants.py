@@ -90,7 +90,8 @@ ENTRANTS = {
     "lock, redis-py": client(REDIS_PY, "lock"),
     "lock, released": replace(client(KVSERVER, "lock"), is_released=True),
     "contended lock": client(KVSERVER, "hold_lock", 4),
-    "contended lock, redis-py": replace(client(REDIS_PY, "hold_lock", 4), processes=1),  # some wait for seconds
+    # Start measuring once one process is counting, because the others may wait seconds for the lock.
+    "contended lock, redis-py": replace(client(REDIS_PY, "hold_lock", 4), processes=1),
     "contended lock, redis-py tuned": client(REDIS_PY, "hold_lock_polling_often", 4),
     "get": client(KVSERVER, "get"),
     "get, redis-py": client(REDIS_PY, "get"),

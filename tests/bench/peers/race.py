@@ -129,7 +129,8 @@ def _store(kind: str, data: Path, code: Path) -> Iterator[tuple[str, Callable[[]
         try:
             yield f"embedded:{data}", servers
         finally:
-            while pids := servers():  # it would stay for a while after its last client
+            # Kill the embedded server, because it would keep running for a while after its last client exits.
+            while pids := servers():
                 with suppress(ProcessLookupError):
                     os.kill(pids[0], signal.SIGKILL)
         return
@@ -140,7 +141,8 @@ def _store(kind: str, data: Path, code: Path) -> Iterator[tuple[str, Callable[[]
     environment = {"PYTHONPATH": str(code), "PYTHONSAFEPATH": "1"}
     with (RedisProcess if kind == "redis" else NodeProcess)(data_dir=data, env=environment) as server:
         yield server.endpoint, lambda: [server.pid]
-        server.kill()  # everything is durable, and a graceful stop takes longer
+        # Kill the server, because a graceful stop takes longer and all data is already durable.
+        server.kill()
 
 
 @contextmanager
@@ -168,7 +170,8 @@ def _start(entrant: Entrant, address: str, home: Path, code: Path) -> Iterator[s
 def _processes(matches: Callable[[int], bool]) -> list[int]:
     found = []
     for pid in (int(path.name) for path in Path("/proc").glob("[0-9]*")):
-        with suppress(OSError):  # it has ended
+        # The process may have exited since it was listed.
+        with suppress(OSError):
             if matches(pid):
                 found.append(pid)
     return found

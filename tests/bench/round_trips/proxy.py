@@ -23,7 +23,8 @@ class DelayProxy(FaultProxy):
 
     async def _delay_bytes(self, source: asyncio.StreamReader, delayed: asyncio.StreamReader) -> None:
         loop = asyncio.get_running_loop()
-        with suppress(OSError):  # a reset ends the stream too
+        # Treat a connection reset like the end of the stream.
+        with suppress(OSError):
             while data := await source.read(CHUNK_BYTES):
                 loop.call_later(self._delay, delayed.feed_data, data)
         loop.call_later(self._delay, delayed.feed_eof)

@@ -90,7 +90,8 @@ async def use(shop: Shop, operator: Client) -> dict[str, float]:
 
 async def main(delayed: str, direct: str, namespace: str) -> dict[str, float]:
     async with Client(direct, namespace=namespace) as nearby, Client(delayed, namespace=namespace) as operator:
-        await operator.get("limits")  # connects
+        # Open the connection before the measurements begin.
+        await operator.get("limits")
         await ConfigStore(nearby, "limits").update({"connections": 2})
         orders = Topic(nearby, "orders")
         deployed = Shop(delayed, namespace)

@@ -25,7 +25,8 @@ def _compete(endpoint: str, done: Done, *, samples: str) -> None:
     kv = sync.Client(endpoint)
     file = os.open(samples, os.O_WRONLY | os.O_APPEND)
     while True:
-        began = time.monotonic()  # all processes share this clock
+        # The monotonic clock is system-wide, so times from different processes are comparable.
+        began = time.monotonic()
         with sync.Lock(kv, NAME):
             acquired = time.monotonic()
             time.sleep(HOLD_SECONDS)

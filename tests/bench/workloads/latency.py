@@ -21,7 +21,8 @@ IDLE_SECONDS = 0.02
 
 def _worker(endpoint: str, report: Connection) -> None:
     async def handle(job: Job) -> None:
-        report.send(time.monotonic())  # all processes share this clock
+        # The monotonic clock is system-wide, so the producer's process can compare this time with its own.
+        report.send(time.monotonic())
 
     async def work() -> None:
         async with Client(endpoint) as kv:
@@ -48,7 +49,8 @@ def measure(endpoint: str, items: int = ITEMS) -> dict[str, float]:
                     raise LoadError(f"an item was not delivered in {START_SECONDS_MAX:.0f} s")
                 latencies.append(reports.recv() - began)
                 await asyncio.sleep(IDLE_SECONDS)
-        return latencies[1:]  # the first item waits for the worker to start
+        # Drop the first latency, because it includes the worker's startup.
+        return latencies[1:]
 
     reports, report = PROCESSES.Pipe(duplex=False)
     process = PROCESSES.Process(target=_worker, args=(endpoint, report), daemon=True)

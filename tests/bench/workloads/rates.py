@@ -121,7 +121,9 @@ def _run(program: Program, endpoint: str, tally: str) -> None:
             asyncio.run(result)
     except Exception:
         traceback.print_exc()
-        os._exit(1)  # its other threads would keep it alive, and the row would count
+        # Exit immediately. Otherwise, other threads would keep the process alive, and the failed run would count as a
+        # result.
+        os._exit(1)
 
 
 def measure(
@@ -132,7 +134,8 @@ def measure(
     Raises:
         LoadError: a process ended, none did anything, or the backlog was too small.
     """
-    if rate.item_seconds:  # handlers that began together end together: only whole waves give the rate
+    if rate.item_seconds:
+        # Handlers that start together also finish together, so round the duration up to a whole number of handler runs.
         seconds = math.ceil(seconds / rate.item_seconds) * rate.item_seconds
     with ExitStack() as stack:
         tally = stack.enter_context(tempfile.NamedTemporaryFile(dir="/dev/shm"))

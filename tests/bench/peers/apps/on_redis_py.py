@@ -18,7 +18,8 @@ def lock() -> None:
 
 
 def hold_lock() -> None:
-    with client.lock("lock", timeout=10):  # waiters poll every 100 ms
+    # By default, redis-py's waiters poll the lock every 100 ms.
+    with client.lock("lock", timeout=10):
         time.sleep(HOLD_SECONDS)
 
 

@@ -17,7 +17,8 @@ HOLD_SECONDS = 0.002
 COUNT = struct.Struct("q")
 
 _lock = threading.Lock()
-_counts: dict[int, mmap.mmap] = {}  # by process, since workers may be forked
+# The keys are process ids, because workers may be forked.
+_counts: dict[int, mmap.mmap] = {}
 
 
 def count(operations: int = 1) -> None:
