@@ -27,7 +27,7 @@ reason for each.
 takes several minutes. Later runs repeat that only for the test files that a change affects. An interrupted run resumes
 when the same command is repeated.
 
-The target is 90 %. The scores in ``docs/trust.md`` come from these samples:
+The target is 90 %. The scores in ``tests/campaigns/README.md`` come from these samples:
 
 - The recipes and the outbox: 120 of 4,700 mutants, with seed 2026, on 0.9.0.dev0.
 - The client, health checks, leases and Raft: 60 of 6,300 mutants, with seed 2029, on 0.10.0.dev0. It used a subset of
