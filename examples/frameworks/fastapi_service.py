@@ -14,7 +14,7 @@ class Settings(BaseModel):
 
 svc = Service("greeter")
 svc.register(port=int(os.environ.get("PORT", 8001)))
-settings = svc.config("config/greeter", Settings, default=Settings(), cache="settings-cache.json")
+settings = svc.config("config/greeter", Settings, default=Settings())
 app = FastAPI(lifespan=svc.lifespan)
 
 

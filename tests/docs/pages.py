@@ -99,18 +99,18 @@ def amount(name: str) -> str:
 
 
 def source_of(reference: str) -> str:
-    """Return the text of ``PATH``, or for ``PATH::first,second``, of those functions with their decorators."""
+    """Return the text of ``PATH``, or for ``PATH::first,second``, of those functions or classes."""
     path, _, names = reference.partition("::")
     text = (ROOT / path).read_text()
     if not names:
         return text
     lines = text.splitlines(keepends=True)
-    functions = {}
+    definitions = {}
     for node in ast.parse(text).body:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             first = min(each.lineno for each in [node, *node.decorator_list])
-            functions[node.name] = "".join(lines[first - 1 : node.end_lineno])
-    return "\n\n".join(functions[name] for name in names.split(","))
+            definitions[node.name] = "".join(lines[first - 1 : node.end_lineno])
+    return "\n\n".join(definitions[name] for name in names.split(","))
 
 
 def with_code(text: str) -> str:

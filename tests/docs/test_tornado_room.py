@@ -91,6 +91,40 @@ async def test_browser_that_left_inside_the_first_batch_is_reset_after_a_trim(no
         assert await first_event(seen["offset"]) == {"offset": 0, "reset": True}
 
 
+@pytest.mark.asyncio
+@pytest.mark.parametrize("is_trimmed", [False, True])
+async def test_sale_right_after_the_snapshot_is_delivered_or_closes_the_socket(
+    node: EmbeddedNode, is_trimmed: bool
+) -> None:
+    svc = recipes.Service("shop", endpoints=node.endpoint)
+    names = {"svc": svc, "Topic": recipes.Topic, "ServiceWebSocket": ServiceWebSocket}
+    exec(tornado_room.stock(), names)
+
+    async def sell(left: int) -> None:
+        event = await svc.prepare_publish("sales", {"left": left})
+        await svc.client.txn(then=[recipes.Put("stock/pen", str(left)), event])
+
+    class Interleaved(names["Stock"]):
+        """Sells twice between the snapshot and the subscription."""
+
+        async def listen(self, *args, **kwargs) -> None:
+            await sell(8)
+            await sell(7)
+            if is_trimmed:
+                await recipes.Topic(svc.client, "sales").trim(keep=1)
+            await super().listen(*args, **kwargs)
+
+    async with svc, serving([("/", Interleaved)]) as address:
+        await sell(9)
+        browser = await websocket_connect(f"ws://{address}/")
+        assert json.loads(await browser.read_message()) == {"snapshot": {"stock/pen": "9"}}
+        if not is_trimmed:
+            assert [json.loads(await browser.read_message()) for _ in range(2)] == [{"left": 8}, {"left": 7}]
+            browser.close()
+        assert await browser.read_message() is None
+        browser.close()
+
+
 def test_browser_gets_every_acknowledged_message_once_across_restarts_and_lost_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -45,9 +45,8 @@ VARIES = re.compile(r"\b(?:(?=[0-9a-f]*\d)[0-9a-f]{4,}|[a-f]{8})\b|\d+")
 """What no two runs print alike: numbers, and ids and hashes in hexadecimal, which have no leading zeros."""
 
 EXPECTED_WARNINGS = {
-    # These pages have samples that are scripts, but this test runs them on an event loop.
+    # This page has samples that are scripts, but this test runs them on an event loop.
     "docs/etcd-client.md": ["blocking lock 'locks/nightly' was used in async code"],
-    "docs/how-to/secure-a-cluster.md": ["blocking lock 'locks/report' was used in async code"],
     "docs/how-to/background-tasks.md": ["charge failed on attempt", "dead-lettered .*the card has expired"],
     "docs/how-to/handle-batches.md": ["store failed on attempt", "dead-lettered .*CHECK constraint failed"],
     "docs/how-to/trace-and-monitor-services.md": ["mail failed on attempt 1"],

@@ -37,7 +37,12 @@ def _block(kind: str, text: str) -> str:
 
 def room() -> str:
     """Return the guide's code, which needs ``svc`` and its imports."""
-    return _block("py", "(ServiceWebSocket)")
+    return _block("py", "class Room")
+
+
+def stock() -> str:
+    """Return the guide's socket that sends a snapshot, and then the changes."""
+    return _block("py", "class Stock")
 
 
 def program(port: int) -> str:

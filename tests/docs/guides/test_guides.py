@@ -24,15 +24,14 @@ long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make campaig
 
 NOT_RUN = {
     "use-with-django",  # tests/docs/test_django_guide.py runs this guide without containers.
-    # Tests in tests/docs/walkthroughs run the next six guides.
+    # Tests in tests/docs/walkthroughs run the next five guides.
     "push-to-browsers",
     "publish-settings-from-git",
     "environments#use-a-namespace",
     "fastapi-with-a-database",
     "use-with-tornado",
-    "channels-and-socketio",
     "channels-and-socketio#permissions-and-privacy",  # The tests in tests/recipes/fanout use these grants.
-    "short-answers",  # tests/docs/test_short_answers.py runs this page's samples.
+    # tests/docs/test_short_answers.py runs the next two sections.
     "short-answers#change-the-log-level-in-all-processes",
     "short-answers#per-tenant-settings",
     "release-a-canary",  # A test in tests/docs/walkthroughs runs this guide.
@@ -43,9 +42,8 @@ NOT_RUN = {
     "deploy-your-application#run-the-application-with-docker-compose",
     "deploy-your-application#run-the-application-on-kubernetes",
     "run-on-kubernetes",  # This guide pushes the image to a registry.
-    # These leave three servers running on fixed ports.
+    # This section leaves three servers running on fixed ports.
     "deploy-a-cluster#rehearse-on-one-machine",
-    "run-without-a-server#rehearse-the-move-on-one-machine",
     # These sections need an application of the reader's own. The tests of kvctl cover the same commands.
     "secure-a-cluster#give-a-service-its-own-role",
     "publish-settings-from-git#detect-drift-in-one-document",

@@ -21,7 +21,11 @@ START_SHOP = "```console\n# Terminal 3\n$ python shop.py\n```\n"
 
 @pytest.mark.only_warnings("creating a new, empty store")
 def test_tornado_guide_pushes_each_sale_to_a_browser_that_reconnects_after_a_restart(tmp_path: Path) -> None:
-    page = with_free_ports((ROOT / "docs/how-to/use-with-tornado.md").read_text())
+    programs = sorted((ROOT / "examples/tornado_shop").glob("*.py"))
+    texts = [file.read_text() for file in [ROOT / "docs/how-to/use-with-tornado.md", *programs]]
+    page, *sources = with_free_ports("\0".join(texts)).split("\0")  # the same ports in all of them
+    for program, source in zip(programs, sources, strict=True):
+        (tmp_path / program.name).write_text(source)
     before, url, after = re.split(r"Open `(http://127.0.0.1:\d+/)`", page)
     after, _, clean_up = after.partition("## Clean up")
     with closing(Walkthrough(tmp_path)) as reader, start() as browser:
