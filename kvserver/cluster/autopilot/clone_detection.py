@@ -1,4 +1,4 @@
-"""Clone detection for single-member clusters. In larger clusters the peers detect clones (``peer.incumbent``)."""
+"""Clone detection for single-member clusters. In larger clusters, ``peer.clone_detector`` detects them."""
 
 from __future__ import annotations
 

@@ -8,10 +8,6 @@ from recipes.service.omitted_arguments import Argument, OmittedArguments
 _RISKS_AND_REMEDIES: dict[Argument, tuple[str, str]] = {
     "handler_timeout": ("a call that hangs is never stopped", "Pass timeout=, or timeout=None to accept that."),
     "lock_timeout": ("a call may wait for the lock forever", "Pass timeout=, or timeout=None to accept that."),
-    "group_replay": (
-        "after a rename, the new group would handle all retained messages again",
-        "Pass replay=True or replay=False, and Service(formerly=) when you rename the service.",
-    ),
 }
 
 

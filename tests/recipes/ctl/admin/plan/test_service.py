@@ -348,7 +348,6 @@ async def test_advice_names_risky_defaults_and_fails_no_pipeline(site):
     assert site.advice == {
         "handler_timeout": ["broadcast 'news'", "cron job 'shop.tidy'", group, "task 'shop.mail'"],
         "lock_timeout": ["lock 'mail/{to}'"],
-        "group_replay": [group],
     }
     assert "Advice:\n  broadcast 'news', cron job" in (await site.kvctl("plan", TARGET))[1]
 
@@ -356,7 +355,7 @@ async def test_advice_names_risky_defaults_and_fails_no_pipeline(site):
 async def test_explicit_arguments_silence_the_advice(site):
     svc = site.service()
     svc.task(timeout=None)(mail)
-    svc.subscribe("sales", timeout=5, replay=True)(mail)
+    svc.subscribe("sales", timeout=5)(mail)
     svc.subscribe("news", broadcast=True, timeout=None)(mail)
     svc.cron(60, timeout=None)(tidy)
     svc.locked("mail/{to}", timeout=None)(mail)
