@@ -64,7 +64,8 @@ class Requests:
         self._plans: defaultdict[str, deque[Callable[[Send], Awaitable[bytes]]]] = defaultdict(deque)
         intercept(monkeypatch, client, self._handle)
         monkeypatch.setattr(retry, "backoff_seconds", self._back_off)
-        # Disable the delayed read that identifies the store, which a slow test would otherwise count.
+        # Some time after a watch opens, the client sends a read to learn which store it is connected to. Disable that
+        # read, or a test that runs slowly would find an extra request in `sent`.
         monkeypatch.setattr(watch, "LEARN_SECONDS", NEVER)
 
     def _back_off(self, failures: int, *args: Any, **options: Any) -> float:

@@ -108,7 +108,7 @@ def test_every_module_logs_through_the_librarys_logger_factory():
                     found.add(path)
                 case ast.Call(func=ast.Attribute(attr="Logger")):
                     found.add(path)
-    # This module is exempt, because it only adds a filter to one of Tornado's loggers.
+    # network_check.py is exempt, because it only adds a filter to one of Tornado's loggers.
     found.remove(root / "discovery" / "network_check.py")
     assert found == {root / "_runtime" / "loggers.py"}, "use recipes._runtime.loggers.get_logger"
 

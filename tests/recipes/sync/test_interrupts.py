@@ -278,7 +278,8 @@ async def test_cancelled_task_frees_only_its_own_semaphore_permit(
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["with", "start"])
 def test_interrupted_service_start_leaves_no_service_running(node: EmbeddedNode, namespace: str, how: str) -> None:
-    # Always import uvicorn, because a start does more work if it is loaded, and other tests may have loaded it.
+    # A service does more work at its start once uvicorn is imported. Import it here, so that the result does not depend
+    # on which tests have run before.
     with suppress(ImportError):
         import_module("uvicorn")
 
