@@ -2,6 +2,7 @@
 
 ``difflib`` takes cubic time on repetitive input, such as a list of similar settings. This is a patience diff instead:
 items that occur once on each side are matched first, and only the short stretches between them go to ``difflib``.
+The long ones get a search whose cost is limited.
 """
 
 from __future__ import annotations
@@ -10,10 +11,17 @@ import difflib
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
+from operator import itemgetter
 from typing import NamedTuple
 
 SEARCHED_ITEMS_MAX = 40
-"""In a longer stretch without unique items, only items at the same position are matched."""
+"""The longest stretch that goes to ``difflib``."""
+
+EDITS_MAX = 300
+"""The search in a longer stretch ends at this many edits. Only items at the same position are then matched."""
+
+STEPS_PER_ITEM = 20
+"""The search also ends after this many steps per item, so that the cost of a diff is linear in its input."""
 
 CONTEXT_LINES = 3
 """How many unchanged lines a hunk has before and after each change."""
@@ -31,6 +39,15 @@ class Hunk(NamedTuple):
     old: range
     new: range
     changes: Sequence[tuple[range, range]]
+
+
+class _Run(NamedTuple):
+    """Consecutive matches, which may be none, and the run before them. The ends are exclusive indexes."""
+
+    old_end: int
+    new_end: int
+    length: int
+    previous: _Run | None
 
 
 def differences(old: Sequence[Hashable], new: Sequence[Hashable]) -> Iterator[tuple[range, range]]:
@@ -140,9 +157,54 @@ def _nearby_matches(old: Sequence[Hashable], new: Sequence[Hashable]) -> Iterato
     yield from ((index, index) for index in range(head))
     old_rest, new_rest = old[head : len(old) - tail], new[head : len(new) - tail]
     if max(len(old_rest), len(new_rest)) > SEARCHED_ITEMS_MAX:
-        pairs = enumerate(zip(old_rest, new_rest, strict=False), head)
-        yield from ((index, index) for index, (one, other) in pairs if one == other)
+        pairs = _most_matches(old_rest, new_rest) or _matches_by_position(old_rest, new_rest)
+        yield from ((head + old_index, head + new_index) for old_index, new_index in pairs)
     elif old_rest and new_rest:
         for block in difflib.SequenceMatcher(None, old_rest, new_rest).get_matching_blocks():
             yield from ((head + block.a + offset, head + block.b + offset) for offset in range(block.size))
     yield from ((len(old) - back, len(new) - back) for back in range(tail, 0, -1))
+
+
+def _matches_by_position(old: Sequence[Hashable], new: Sequence[Hashable]) -> list[tuple[int, int]]:
+    return [(index, index) for index, (one, other) in enumerate(zip(old, new, strict=False)) if one == other]
+
+
+def _most_matches(old: Sequence[Hashable], new: Sequence[Hashable]) -> list[tuple[int, int]]:
+    """Return as many matches as possible, or none if the search is too expensive."""
+    # An item that only one side has cannot match, and would only use up the search's steps.
+    shared = set(old) & set(new)
+    old_places = [index for index, item in enumerate(old) if item in shared]
+    new_places = [index for index, item in enumerate(new) if item in shared]
+    run = _last_run([old[index] for index in old_places], [new[index] for index in new_places])
+    matches: list[tuple[int, int]] = []
+    while run is not None:
+        for back in range(1, run.length + 1):
+            matches.append((old_places[run.old_end - back], new_places[run.new_end - back]))
+        run = run.previous
+    return matches[::-1]
+
+
+def _last_run(old: Sequence[Hashable], new: Sequence[Hashable]) -> _Run | None:
+    """Find the fewest deletions and insertions with Myers' algorithm. Return None if the search reaches a limit."""
+    steps_left = STEPS_PER_ITEM * (len(old) + len(new))
+    # Each round allows one more edit. It keeps the run that gets furthest for each number of deletions among them.
+    starts: list[tuple[int, int, _Run | None]] = [(0, 0, None)]
+    for _ in range(EDITS_MAX + 1):
+        runs = []
+        for old_start, new_start, previous in starts:
+            old_end, new_end = old_start, new_start
+            while old_end < len(old) and new_end < len(new) and old[old_end] == new[new_end]:
+                old_end += 1
+                new_end += 1
+            run = _Run(old_end, new_end, old_end - old_start, previous)
+            if old_end >= len(old) and new_end >= len(new):
+                return run
+            steps_left -= 1 + run.length
+            if steps_left < 0:
+                return None
+            runs.append(run)
+        insertions = [(run.old_end, run.new_end + 1, run) for run in runs]
+        deletions = [(run.old_end + 1, run.new_end, run) for run in runs]
+        rivals = zip(insertions[1:], deletions[:-1], strict=True)
+        starts = [insertions[0], *(max(pair, key=itemgetter(0)) for pair in rivals), deletions[-1]]
+    return None

@@ -42,3 +42,34 @@ def test_diff_of_a_key_shows_the_changed_line_of_a_long_value() -> None:
     before = b"\n".join(b"line %d" % number for number in range(5000))
     after = before.replace(b"line 4000", b"changed")
     assert list(key_lines(b"a", before, after)) == ["~ a", '    - "line 4000"', '    + "changed"']
+
+
+def test_diff_shows_only_the_changed_lines_of_a_document_that_repeats_its_sections() -> None:
+    flags = [f"  feature_{number}: true" for number in range(60)]
+    old = ["production:", *flags, "staging:", *flags]
+    new = ["production:", "  new: true", *flags[:-1], "staging:", *flags]
+    assert list(differences(old, new)) == [(range(1, 1), range(1, 2)), (range(60, 61), range(61, 61))]
+
+
+@given(st.sets(st.integers(0, 1999), max_size=10), st.sets(st.integers(0, 1999), max_size=10))
+def test_few_edits_of_a_long_list_without_unique_items_give_a_short_diff(
+    not_in_old: set[int], not_in_new: set[int]
+) -> None:
+    old, new = ([place**2 % 23 for place in range(2000) if place not in gaps] for gaps in (not_in_old, not_in_new))
+    assert sum(len(gone) + len(come) for gone, come in differences(old, new)) <= len(not_in_old ^ not_in_new)
+
+
+def test_comparisons_grow_linearly_when_long_sequences_differ_everywhere() -> None:
+    comparisons = 0
+
+    class Item(int):
+        __hash__ = int.__hash__
+
+        def __eq__(self, other: object) -> bool:
+            nonlocal comparisons
+            comparisons += 1
+            return super().__eq__(other)
+
+    old, new = ([Item(place**power % 101) for place in range(2000)] for power in (2, 3))
+    assert list(differences(old, new))
+    assert comparisons < 50 * (len(old) + len(new))
