@@ -37,13 +37,13 @@ from recipes._runtime.event_loops.loop_shutdown import CLEANUP_ROUNDS, close_bou
 from recipes._runtime.event_loops.resilient_loop import Resilient, ResilientLoop
 from recipes._runtime.event_loops.rights import keys_in_use
 from recipes._runtime.event_loops.thread_pool import callback_threads
-from recipes._runtime.loggers import get_logger
+from recipes._runtime.loggers import for_recipe, get_logger
 from recipes.errors import SessionLostError
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-logger = get_logger(__name__)
+logger = for_recipe(get_logger(__name__), "client")
 
 STOP_SECONDS_MAX = 2.0
 """How long process exit waits for cleanup."""

@@ -11,10 +11,10 @@ from typing import Any
 from weakref import WeakSet
 
 from recipes._runtime.lifecycle import CLOSED_ERRORS
-from recipes._runtime.loggers import get_logger
+from recipes._runtime.loggers import for_recipe, get_logger
 from recipes.errors import RecipeError
 
-logger = get_logger(__name__)
+logger = for_recipe(get_logger(__name__), "client")
 
 CLOSE_SECONDS_MAX = 1.0
 """How long closing the client waits for cleanup tasks before cancelling them."""

@@ -11,9 +11,9 @@ from functools import cached_property
 
 from kvserver.system.clock import real_monotonic
 from recipes._runtime.busy_handlers import BusyHandlers
-from recipes._runtime.loggers import get_logger
+from recipes._runtime.loggers import for_recipe, get_logger
 
-logger = get_logger(__name__)
+logger = for_recipe(get_logger(__name__), "client")
 
 RESTART_SECONDS = 0.05
 """The backoff before a failed loop resumes, because the cause may persist."""

@@ -18,9 +18,9 @@ import os
 import threading
 
 from recipes._runtime.event_loops.forking import after_fork_in_child
-from recipes._runtime.loggers import get_logger
+from recipes._runtime.loggers import for_recipe, get_logger
 
-logger = get_logger(__name__)
+logger = for_recipe(get_logger(__name__), "client")
 
 PARK_SECONDS_MAX = 2.0
 """How long a fork waits for the loop, which may itself be waiting for the forking thread."""

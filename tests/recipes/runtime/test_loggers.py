@@ -6,6 +6,7 @@ import ast
 import logging
 import pkgutil
 from importlib import import_module
+from logging.handlers import BufferingHandler
 from pathlib import Path
 
 import pytest
@@ -121,3 +122,12 @@ def test_package_level_applies_to_all_loggers_of_the_package(package, caplog):
     loggers = [module.logger for module in map(import_module, modules) if hasattr(module, "logger")]
     assert {one.getEffectiveLevel() for one in loggers} == {7}
     assert logger.getEffectiveLevel() != 7
+
+
+@pytest.mark.parametrize("module", ["background", "background_cleanup", "forking", "resilient_loop", "uwsgi_master"])
+def test_records_of_the_clients_event_loops_reach_the_clients_logger(module, monkeypatch, caplog):
+    caplog.set_level(logging.DEBUG, "recipes.client")
+    handler = BufferingHandler(10_000)
+    monkeypatch.setattr(logging.getLogger("recipes.client"), "handlers", [handler])
+    import_module(f"recipes._runtime.event_loops.{module}").logger.debug("the loop has stopped")
+    assert "the loop has stopped" in [record.getMessage() for record in handler.buffer]
