@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar, cast
 
 import pydantic
@@ -12,7 +13,8 @@ from pydantic.fields import FieldInfo
 
 T = TypeVar("T")
 
-_SCALARS = frozenset((str, int, float, bool, type(None)))
+SCALARS = frozenset((str, int, float, bool, type(None)))
+"""The types of most values, which have no parts."""
 
 
 class DeclaredField(NamedTuple):
@@ -29,9 +31,14 @@ class DeclaredField(NamedTuple):
     factory: Callable[[], object] | None
 
 
-def declared_fields(value: object) -> dict[str, DeclaredField]:
+def declared_fields(value: object) -> Mapping[str, DeclaredField]:
     """Return the fields that a document can set in a model or a dataclass, by attribute name."""
-    kind = type(value)
+    kind: type = type(value)
+    return _fields_of(kind)
+
+
+@lru_cache(maxsize=1024)
+def _fields_of(kind: type) -> Mapping[str, DeclaredField]:
     if issubclass(kind, pydantic.BaseModel):
         return {name: _declared(name, info) for name, info in kind.model_fields.items()}
     if not dataclasses.is_dataclass(kind):
@@ -104,7 +111,7 @@ def editable_copy(value: T, _inside: tuple[int, ...] = ()) -> T:
     if parts is None or is_compared_by_identity or id(value) in _inside:
         return copy.copy(value) if isinstance(value, set) else value
     inside = (*_inside, id(value))
-    copies = {name: editable_copy(part, inside) for name, part in parts.items() if type(part) not in _SCALARS}
+    copies = {name: editable_copy(part, inside) for name, part in parts.items() if type(part) not in SCALARS}
     return with_parts(value, copies) if copies else copy.copy(value)
 
 

@@ -20,7 +20,7 @@ from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 from pydantic.fields import FieldInfo
 
 from recipes.config.documents.document import Path, secrets_below
-from recipes.config.documents.model_tree import declared_fields, parts_of
+from recipes.config.documents.model_tree import SCALARS, declared_fields, parts_of
 from recipes.config.json_schema.redaction import without_secrets
 from recipes.config.model.schema_generator import is_settings
 
@@ -123,12 +123,10 @@ def leaves_of(value: object, secrets: tuple[Path, ...] = (), path: Path = ()) ->
     pending: list[tuple[Leaf, tuple[int, ...]]] = [(Leaf(value, path, secrets), ())]
     while pending:
         node, enclosing = pending.pop()
-        if id(node.value) in enclosing:
-            continue
-        children = _children(node)
+        children = None if type(node.value) in SCALARS else _children(node)
         if children is None:
             yield node
-        else:
+        elif id(node.value) not in enclosing:
             inside = (*enclosing, id(node.value))
             pending += [(child, inside) for child in reversed(children)]
 
