@@ -14,6 +14,7 @@ from typing import NamedTuple, Protocol
 
 from kvserver.errors import Code
 from recipes._runtime.event_loops.forking import after_fork_in_child
+from recipes._runtime.event_loops.loop_shutdown import start_later
 from recipes._runtime.lifecycle import ClosedError, start_detached
 from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
@@ -33,6 +34,10 @@ WAIT_SECONDS_MAX = 10.0
 
 POLL_SECONDS = 1.0
 """The mean time between two searches for waiters. It varies, so that usually only one side of a deadlock gives up."""
+
+
+def _poll_seconds() -> float:
+    return POLL_SECONDS * random.uniform(0.5, 1.5)
 
 
 class LockId(NamedTuple):
@@ -148,9 +153,11 @@ class Transaction:
         self._kept: dict[KeptKeys, None] = {}
         self._oldest_keys: dict[LockId, KeptKey] = {}
         """For each lock, the oldest kept key for which its contenders wait."""
+        self._roots: set[LockId] = set()
+        """The outermost of those locks. All waiters have their keys below them."""
         self._failure = ""
         self._is_ending = False
-        self._watcher: asyncio.Task[None] | None = None
+        self._watcher: asyncio.TimerHandle | asyncio.Task[None] | None = None
 
     @property
     def has_locks(self) -> bool:
@@ -176,11 +183,14 @@ class Transaction:
         keys.users.add(self)
         active.add(self)
         for contender in keys.contenders:
-            for lock in LockId.of(keys.client, contender.lock_name).with_parents():
+            locks = list(LockId.of(keys.client, contender.lock_name).with_parents())
+            self._roots.update(locks[:1])
+            for lock in locks:
                 known = self._oldest_keys.get(lock)
                 if known is None or contender.token < known.contender.token:
                     self._oldest_keys[lock] = KeptKey(self, keys, contender)
-        self._watcher = self._watcher or start_detached(self._watch_waiters(), name="recipes-kept locks")
+        # Most transactions end before the first search for waiters, and so need no task.
+        self._watcher = self._watcher or start_later(_poll_seconds(), self._start_watching)
 
     def kept_key(self, lock: LockId) -> KeptKey | None:
         """Return the key with which the transaction takes a lock again, unless one of its blocks is in the way."""
@@ -220,9 +230,12 @@ class Transaction:
         kept = list(self._kept)
         self._kept.clear()
         self._oldest_keys.clear()
+        self._roots.clear()
         active.discard(self)
         self._stop_lending()
-        await asyncio.shield(start_detached(self._drop(kept)))
+        # Each release is a task of its own, so a cancellation could only keep a later batch from starting.
+        dropping = self._drop(kept)
+        await (asyncio.shield(start_detached(dropping)) if len(kept) > CONCURRENT_KEYS_MAX else dropping)
 
     def _stop_lending(self) -> None:
         for lock in [lock for lock, key in lent.items() if key.transaction is self]:
@@ -234,11 +247,13 @@ class Transaction:
             if running := [release for release in releases if release is not None]:
                 await asyncio.wait(running)
 
+    def _start_watching(self) -> None:
+        self._watcher = start_detached(self._watch_waiters(), name="recipes-kept locks")
+
     async def _watch_waiters(self) -> None:
         """End the wait of each waiter that the kept locks have blocked for too long."""
         blocked_since: dict[bytes, float] = {}
         while True:
-            await asyncio.sleep(POLL_SECONDS * random.uniform(0.5, 1.5))
             blocked = await self._blocked_waiters()
             if self._is_ending:
                 return
@@ -248,6 +263,7 @@ class Transaction:
                 if is_overdue and not self._lend(waiter, lock, key):
                     await self._give_up(key, waiter)
                     return
+            await asyncio.sleep(_poll_seconds())
 
     def _lend(self, waiter: KeyValue, lock: LockId, key: KeptKey) -> bool:
         """Let a waiter borrow a lock, and return whether that is possible."""
@@ -270,18 +286,20 @@ class Transaction:
 
     async def _blocked_waiters(self) -> list[tuple[KeyValue, LockId, KeptKey]]:
         """Return each waiter that a kept key blocks outside any block, with the lock that it wants, and that key."""
+        found = await self._leased_keys(list(self._roots))
+        own = {contender.key for keys in self._kept for contender in keys.contenders}
+        own |= {entry.key for holder in self.holders for entry in (*holder.contenders, holder.marker) if entry}
         blocked = []
-        roots = [lock for lock in self._oldest_keys if lock == next(lock.with_parents())]
-        for store, item in await self._leased_keys(roots):
+        for store, item in found:
+            if item.raw_key in own:
+                continue
             name = queue_of(item.raw_key, item.lease_id) or b""
             base, _, side = name.rpartition(b"/")
             lock = LockId(store, base + b"/" + WRITERS.encode() if side == READERS.encode() else name)
             key = self._oldest_keys.get(lock)
             if key is not None and not key.keys.blocks and item.create_revision > key.contender.token:
                 blocked.append((item, lock, key))
-        own = {contender.key for keys in self._kept for contender in keys.contenders}
-        own |= {entry.key for holder in self.holders for entry in (*holder.contenders, holder.marker) if entry}
-        return [(item, lock, key) for item, lock, key in blocked if item.raw_key not in own]
+        return blocked
 
     async def _leased_keys(self, locks: Iterable[LockId]) -> list[tuple[object, KeyValue]]:
         """Read the keys below some locks, each with its store. For a narrow role, read further down instead."""
