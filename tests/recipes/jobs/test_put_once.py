@@ -148,6 +148,16 @@ async def test_put_warns_only_if_its_id_belongs_to_another_payload(
     assert await take_all(queue) == ["to ada"]
 
 
+async def test_duplicate_of_a_waiting_item_does_not_look_for_a_dead_letter(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put("to ada", id="order-7")
+    requests = Requests(kv, monkeypatch)
+    await queue.put("to ada", id="order-7")
+    assert len(requests.sent) <= 4
+
+
 async def test_put_many_with_a_lost_response_is_found_by_its_first_item(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
