@@ -13,6 +13,7 @@ from recipes._core.handlers import dead_letter_count
 from recipes.jobs.queue.dead_ids import original_id
 from recipes.jobs.queue.dead_letter_hook import read_dead_item
 from recipes.jobs.queue.txn_writes import QueueWrites
+from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
@@ -107,6 +108,28 @@ async def test_batch_takes_the_ids_of_a_dead_one_unless_a_part_is_unfinished(kv:
     await queue.put_many(["same", *["new"] * (size - 1)], id="b")
     stats = await queue.stats()
     assert (stats.ready, stats.dead) == (size, size - 1)
+
+
+@pytest.mark.parametrize(("size", "earlier_txns"), [(1, 1), (1, 2), (1, 3), (2, 1), (2, 2)])
+async def test_job_is_stored_if_the_letter_with_its_id_is_discarded_during_the_put(
+    kv: Client, connect, monkeypatch: pytest.MonkeyPatch, size: int, earlier_txns: int
+) -> None:
+    queue = Queue(kv, "q")
+    await queue.put_many(["old"] * size, id="a")
+    await reject(kv, size)
+
+    async def discard() -> None:
+        for letter in await queue.dead_letters():
+            await queue.discard(letter)
+
+    producer = await connect()
+    requests = Requests(producer, monkeypatch)
+    for _ in range(earlier_txns):
+        requests.allow("Txn")
+    requests.before("Txn", discard)
+    await Queue(producer, "q").put_many(["new"] * size, id="a")
+    stats = await queue.stats()
+    assert (stats.ready, stats.dead) == (size, 0)
 
 
 async def test_hook_finds_a_letter_that_was_renamed(kv: Client) -> None:
