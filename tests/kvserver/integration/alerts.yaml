@@ -1,5 +1,5 @@
 # For promtool: what members say, and which alerts have to come of it. `1x60` is the value for an hour.
-rule_files: [../../examples/monitoring/alerts.yaml]
+rule_files: [../../../examples/monitoring/alerts.yaml]
 evaluation_interval: 1m
 
 tests:
