@@ -294,7 +294,7 @@ class Checker:
             self.report("rest/threads", f"{process.name} still has {len(process.threads)} threads")
         tasks = sorted(task.get_coro().__qualname__ for loop in process.loops for task in asyncio.all_tasks(loop))
         # Ignore the client's own tasks, because the client stays connected.
-        tasks = [name for name in tasks if not name.startswith(("KeepaliveHub.", "WatchHub."))]
+        tasks = [name for name in tasks if not name.startswith(("KeepaliveHub.", "WatchHub.", "DeadLetterCount."))]
         if tasks and not busy:
             self.report("rest/tasks", f"{process.name} still runs {', '.join(tasks)}")
 
