@@ -91,6 +91,9 @@ class Shop:
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
         until(lambda: ready in log.read_text(), log.read_text)
+        # A new instance gets no calls until its first health check has passed, so the old one has to serve until then.
+        if kind == "pricing":
+            until(lambda: re.search(rf":{port}\b.*\bup\b", self.kvctl(release, "services pricing")))
         if kind == "web":
             with self._requesting:
                 self._web_url = f"http://127.0.0.1:{port}"
