@@ -92,7 +92,9 @@ class Attempt:
     @property
     def tries_used(self) -> int:
         """The most attempts that the group may count for it."""
-        return 0 if self.outcome in ("split", "release") else max(1, self.timeouts)
+        # A call that a drain stops uses an attempt of each message, even if its abandoned thread fails afterwards.
+        is_split = self.outcome == "split" and self.ended_at <= self.worker.drained_at
+        return 0 if is_split or self.outcome == "release" else max(1, self.timeouts)
 
 
 @dataclass
