@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice, takewhile
-from operator import eq
+from itertools import islice
 
-from recipes._runtime.alignment import differences
+from recipes._runtime.alignment import common_ends, differences
 from recipes.ctl.core.gotext import quote
 
 SHOWN_BYTES = 100
@@ -38,7 +37,7 @@ def key_name(key: bytes) -> str:
 def _changed_lines(old: list[bytes], new: list[bytes]) -> Iterator[str]:
     for removed, added in differences(old, new):
         gone, come = old[removed.start : removed.stop], new[added.start : added.stop]
-        same = sum(takewhile(bool, map(eq, gone[0], come[0]))) if len(gone) == len(come) == 1 else 0
+        same = common_ends(gone[0], come[0])[0] if len(gone) == len(come) == 1 else 0
         # Skip most of what two long lines have in common, so that their first difference is visible.
         skipped = max(0, same - SHOWN_BYTES // 2)
         yield from (f"    - {_excerpt(line, skipped)}" for line in gone)
