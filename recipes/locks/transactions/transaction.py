@@ -20,6 +20,7 @@ from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
+from recipes.client.session import Session
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, SessionLostError
 from recipes.locks.acquisition import CONCURRENT_KEYS_MAX
@@ -34,6 +35,9 @@ WAIT_SECONDS_MAX = 10.0
 
 POLL_SECONDS = 1.0
 """The mean time between two searches for waiters. It varies, so that usually only one side of a deadlock gives up."""
+
+OWN_LEASES_MAX = 10
+"""How many acquisitions a transaction keeps on leases of their own. Each such lease is renewed until the commit."""
 
 
 def _poll_seconds() -> float:
@@ -115,6 +119,24 @@ class KeptKeys:
         return None if self.users else self.release()
 
 
+@dataclass(eq=False)
+class SharedLease:
+    """The lease that a transaction's acquisitions share beyond :data:`OWN_LEASES_MAX`.
+
+    Attributes:
+        users: The acquisitions that may have keys on it. One of them can outlast the transaction.
+    """
+
+    session: Session
+    users: set[object]
+
+    def drop(self, user: object) -> None:
+        """Remove a user. After the last one, revoke the lease in the background."""
+        self.users.remove(user)
+        if not self.users:
+            self.session.client._core.unfinished.adopt(start_detached(self.session.close(), log_failure=False))
+
+
 class KeptKey(NamedTuple):
     """One lock that a transaction keeps."""
 
@@ -143,18 +165,18 @@ class Transaction:
     Attributes:
         holders: The acquisitions that have begun in the transaction, and are waiting or in their blocks.
         blocks: Those of them that are in their blocks.
+        shared_leases: The leases for its further acquisitions, by client and TTL.
         pid: The process to which it belongs.
     """
 
     def __init__(self) -> None:
         self.holders: set[Holder] = set()
         self.blocks: set[Holder] = set()
+        self.shared_leases: dict[tuple[Client, int], SharedLease] = {}
         self.pid = os.getpid()
         self._kept: dict[KeptKeys, None] = {}
         self._oldest_keys: dict[LockId, KeptKey] = {}
         """For each lock, the oldest kept key for which its contenders wait."""
-        self._roots: set[LockId] = set()
-        """The outermost of those locks. All waiters have their keys below them."""
         self._failure = ""
         self._is_ending = False
         self._watcher: asyncio.TimerHandle | asyncio.Task[None] | None = None
@@ -163,6 +185,11 @@ class Transaction:
     def has_locks(self) -> bool:
         """Whether the end of the transaction concerns any lock."""
         return bool(self._kept or self.holders or self._failure)
+
+    @property
+    def needs_shared_lease(self) -> bool:
+        """Whether the transaction keeps so many acquisitions that further ones should share a lease."""
+        return len(self._kept) > OWN_LEASES_MAX
 
     def check(self) -> None:
         """Raise ``SessionLostError`` if the transaction has given up its locks."""
@@ -183,9 +210,7 @@ class Transaction:
         keys.users.add(self)
         active.add(self)
         for contender in keys.contenders:
-            locks = list(LockId.of(keys.client, contender.lock_name).with_parents())
-            self._roots.update(locks[:1])
-            for lock in locks:
+            for lock in LockId.of(keys.client, contender.lock_name).with_parents():
                 known = self._oldest_keys.get(lock)
                 if known is None or contender.token < known.contender.token:
                     self._oldest_keys[lock] = KeptKey(self, keys, contender)
@@ -230,7 +255,7 @@ class Transaction:
         kept = list(self._kept)
         self._kept.clear()
         self._oldest_keys.clear()
-        self._roots.clear()
+        self.shared_leases.clear()
         active.discard(self)
         self._stop_lending()
         # Each release is a task of its own, so a cancellation could only keep a later batch from starting.
@@ -286,7 +311,8 @@ class Transaction:
 
     async def _blocked_waiters(self) -> list[tuple[KeyValue, LockId, KeptKey]]:
         """Return each waiter that a kept key blocks outside any block, with the lock that it wants, and that key."""
-        found = await self._leased_keys(list(self._roots))
+        # All waiters have their keys below the outermost locks.
+        found = await self._leased_keys({next(lock.with_parents()) for lock in self._oldest_keys})
         own = {contender.key for keys in self._kept for contender in keys.contenders}
         own |= {entry.key for holder in self.holders for entry in (*holder.contenders, holder.marker) if entry}
         blocked = []

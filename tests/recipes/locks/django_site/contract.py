@@ -214,6 +214,81 @@ def test_lost_lock_prevents_the_commit(account, name):
     assert balance_of(account) == 0
 
 
+def keep_many(client: sync.Client, account: str, count: int = 3 * kept_locks.OWN_LEASES_MAX) -> None:
+    for number in range(count):
+        with sync.Lock(client, f"locks/lines/{account}/{number}"):
+            add_one(account)
+
+
+def leases_of_locks() -> list[int]:
+    """Return the lease of each lock's key, oldest key first."""
+    return [item.lease_id for item in sorted(kv.range("locks/", prefix=True), key=lambda item: item.create_revision)]
+
+
+def has_ended(lease_id: int) -> bool:
+    return lease_id not in kv.leases()
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_many_kept_locks_share_a_lease_that_ends_with_the_transaction(account, is_committed):
+    with transaction.atomic():
+        keep_many(kv, account)
+        leases = leases_of_locks()
+        assert len(leases) == 3 * kept_locks.OWN_LEASES_MAX
+        assert len(set(leases)) == kept_locks.OWN_LEASES_MAX + 1
+        transaction.set_rollback(not is_committed)
+    assert leases_of_locks() == []
+    until(lambda: has_ended(leases[-1]))
+
+
+def test_lock_on_the_shared_lease_can_outlast_the_transaction(account, name):
+    lock = sync.Lock(kv, name)
+    with transaction.atomic():
+        keep_many(kv, account)
+        held = lock.acquire()
+        *_, last_kept, shared = leases_of_locks()
+        assert shared == last_kept
+    assert leases_of_locks() == [shared]
+    assert not held.lost.is_set()
+    assert lock.release()
+    until(lambda: has_ended(shared))
+
+
+def test_failed_acquisitions_leave_the_shared_lease_and_its_locks_alone(account, name, start):
+    other = sync.Lock(kv, name)
+    start(other.acquire).result()
+    with transaction.atomic():
+        keep_many(kv, account)
+        leases = leases_of_locks()
+        assert sync.Lock(kv, name).try_acquire() is None
+        with pytest.raises(AcquireTimeoutError):
+            sync.Lock(kv, name).acquire(timeout=0.3)
+        until(lambda: leases_of_locks() == leases)
+    assert balance_of(account) == 3 * kept_locks.OWN_LEASES_MAX
+    until(lambda: has_ended(leases[-1]))
+    assert other.release()
+
+
+def test_lock_with_another_ttl_or_a_given_session_does_not_use_the_shared_lease(account, name):
+    with sync.Session(kv) as session, transaction.atomic():
+        keep_many(kv, account)
+        with sync.Lock(kv, name, ttl=2) as short, sync.Lock(kv, f"{name}-too", session=session):
+            *_, shared, own, given = leases_of_locks()
+            assert (short.session.ttl, given) == (2, session.lease_id)
+            assert own != shared
+
+
+def test_loss_of_the_shared_lease_prevents_the_commit(account, name):
+    with pytest.raises(SessionLostError, match="was lost before the transaction"), transaction.atomic():
+        keep_many(kv, account)
+        with sync.Lock(kv, name) as held:
+            session = held.session
+        kv.revoke_lease(leases_of_locks()[-1])
+        session.probe()
+        assert session.lost.wait(SECONDS_MAX)
+    assert balance_of(account) == 0
+
+
 def test_outer_lock_follows_a_nested_one_and_excludes_others(account, name, start):
     with transaction.atomic():
         with svc.lock(f"{name}/lines/2"):
