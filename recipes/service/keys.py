@@ -5,7 +5,8 @@
   (:mod:`recipes.service.problem_record`);
 - ``services.handlers/<service>/<digest>.json``: a list of handlers, shared by all processes that run the same ones;
 - ``services.schedulers/<service>/<digest>/<position>``: leased; a process's place among those that serve the stored
-  schedules of the same tasks.
+  schedules of the same tasks;
+- ``leaders/<service>/<name>``: the election behind ``@svc.leader`` (:mod:`recipes.locks.keys`).
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 PROCESSES = "services.processes/"
 HANDLER_LISTS = "services.handlers/"
 SCHEDULERS = "services.schedulers/"
+LEADERS = "leaders/"
 _LIST_SUFFIX = ".json"
 
 RUNTIME_PATTERNS = {

@@ -17,11 +17,9 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.lock_holders import lock_states, split_name
 from recipes.ctl.inventory.locks import Queue, queues
+from recipes.service.keys import LEADERS
 
 Record = dict[str, Json]
-
-_LEADERS = "leaders/"
-"""The prefix of the elections that services declare."""
 
 
 def locks(invocation: Invocation) -> None:
@@ -78,7 +76,7 @@ async def _read(client: Client, prefix: str) -> tuple[list[Queue], set[str]]:
 
 async def _leader_hints(client: Client, name: str) -> list[str]:
     """Suggest the elections ``leaders/SERVICE/NAME`` that have this service or name."""
-    found = await if_permitted(queues(client, _LEADERS), [])
+    found = await if_permitted(queues(client, LEADERS), [])
     return suggestions(name, [queue.name for queue in found if f"/{name}/" in f"{queue.name}/"])
 
 
@@ -88,7 +86,7 @@ def _may_be_election(queue: Queue, prefix: str) -> bool:
     An election may have such a name too. That is assumed for a service's leaders, and if the user has asked for it.
     """
     _, side = split_name(queue.name)
-    return not side or queue.name.startswith(_LEADERS) or queue.name == prefix
+    return not side or queue.name.startswith(LEADERS) or queue.name == prefix
 
 
 def _run(invocation: Invocation, what: str, first: str, others: str, value: str) -> None:
@@ -117,10 +115,10 @@ def _run(invocation: Invocation, what: str, first: str, others: str, value: str)
         for contender in queue.contenders
     ]
     show(invocation, records, (what, "state", value, "token", "seconds_left"))
-    may_list_locks = what == "election" and not prefix and any(not one.name.startswith(_LEADERS) for one in found)
+    may_list_locks = what == "election" and not prefix and any(not one.name.startswith(LEADERS) for one in found)
     if may_list_locks and invocation.printer().name != "json":
-        command = kvctl_command("elections", _LEADERS, namespace=invocation.flags.text("namespace"))
+        command = kvctl_command("elections", LEADERS, namespace=invocation.flags.text("namespace"))
         invocation.eprint(
-            f"note: a name outside {_LEADERS} may be a lock, which has the same keys as an election; to list only the "
+            f"note: a name outside {LEADERS} may be a lock, which has the same keys as an election; to list only the "
             f"elections of services, run: {command}"
         )

@@ -19,6 +19,7 @@ from recipes.ctl.inventory.catalog import Catalog
 from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.lock_holders import LockState, lock_states
 from recipes.ctl.inventory.locks import GETS_MAX, queues, read_queues
+from recipes.service.keys import LEADERS
 
 POLL_SECONDS = 2.0
 """The polling interval for new locks."""
@@ -53,6 +54,7 @@ async def show(ctx: RequestContext) -> Page:
         "sought": sought,
         "any": bool(found),
         "is_looking": not live.tried.is_set(),
+        "leaders_prefix": LEADERS,
     }
     follows = tuple(ctx.below(f"{held.name}/") for held in shown[:FOLLOWED_MAX])
     return Page("locks.html", "Locks and leaders", details, follows, every=POLL_SECONDS)
