@@ -104,3 +104,12 @@ async def test_summary_that_is_restored_over_other_entries_is_not_trusted(kv: Cl
     for item in entries:
         await kv.put(item.key, item.value)
     assert await is_redacted(kv)
+
+
+async def test_rollback_with_secret_fields_makes_at_most_6_requests(kv: Client, requests: list[object]) -> None:
+    store = ConfigStore(kv, "c", secrets=[("token",)])
+    first = await store.publish({"token": "s3cret", "size": 1})
+    await store.publish({"token": "s3cret", "size": 2})
+    requests.clear()
+    await store.rollback(first)
+    assert 0 < len(requests) <= 6
