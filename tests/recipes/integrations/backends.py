@@ -17,6 +17,7 @@ from typing import Any
 import aiohttp
 import requests
 from tornado.httpclient import HTTPClientError
+from tornado.ioloop import IOLoop
 
 from recipes.integrations.aiohttp import Middleware
 from recipes.integrations.requests import Adapter
@@ -241,6 +242,13 @@ def _tornado(runner: asyncio.Runner, http: ServiceHTTPClient) -> Iterator[Caller
     async def download(url: str) -> None:
         await http.fetch(url, streaming_callback=len)
 
+    async def close() -> None:
+        await http.close()
+        # Tornado 6.5 goes on connecting after its request has timed out, until the operating system gives up.
+        for _, handle_events in list(IOLoop.current().handlers.values()):
+            if (stream := handle_events.__self__)._connecting:
+                stream.close()
+
     try:
         yield Caller(
             lambda *args, **options: runner.run(send(*args, **options)),
@@ -250,7 +258,7 @@ def _tornado(runner: asyncio.Runner, http: ServiceHTTPClient) -> Iterator[Caller
             (HTTPClientError, OSError),
         )
     finally:
-        runner.run(http.close())
+        runner.run(close())
 
 
 def _httpx(runner: asyncio.Runner, library: str, client: Any, connections: int, **connection: Any) -> Iterator[Caller]:
