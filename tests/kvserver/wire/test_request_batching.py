@@ -109,6 +109,15 @@ async def test_grpc_server_answers_a_request_queued_for_batching_as_soon_as_the_
     assert clients.events == ["request 0", "answer 0"]
 
 
+async def test_aborted_grpc_server_does_not_handle_a_request_queued_for_batching() -> None:
+    clients = Clients(2)
+    await clients.greeted()
+    clients.connections[0].data_received(request(1, b"request 0"))
+    clients.server.abort("the server has stopped")
+    await asyncio.sleep(0)
+    assert clients.events == ["no answer 0", "no answer 1"]
+
+
 async def test_exception_in_one_grpc_connection_does_not_block_batched_requests_of_the_others() -> None:
     clients = Clients(3)
     await clients.greeted()

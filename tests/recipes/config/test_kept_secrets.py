@@ -80,6 +80,14 @@ async def test_nested_secret_stays_as_it_is(old: Any, active: Any, expected: Any
     assert keep_secrets(old, active, (("db", "pin"),)) == (expected, ["db.pin"], [])
 
 
+@pytest.mark.parametrize(
+    ("old", "active"), [({"db": {"pin": 1}}, {}), ({}, {"db": {"pin": 2}})], ids=["removed", "added"]
+)
+async def test_secret_in_a_group_that_only_one_version_has_cannot_be_kept(old: Any, active: Any) -> None:
+    kept = keep_secrets(old, active, (("db", "pin"),))
+    assert (kept.changed, kept.unclear) == (["db"], ["db"])
+
+
 async def test_secret_in_a_list_cannot_be_kept(kv: Client) -> None:
     store = ConfigStore(kv, "c", secrets=[("hooks", "*", "key")])
     first = await store.publish({"hooks": [{"key": "leaked"}]})

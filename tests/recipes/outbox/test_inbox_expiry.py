@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import MetaData, select
@@ -94,6 +95,23 @@ def test_claim_stays_for_as_long_as_its_dead_letter(open_shop, url, clock, monke
     assert len(expiry_times(worker)) == 1
     assert queue.retry() + topic.consume("billing").retry() == 1
     assert not handle(worker)
+
+
+def test_dead_letters_are_read_again_only_when_their_claims_need_renewal(open_shop, sqlite_url, clock, monkeypatch):
+    reads = Mock(wraps=inbox.dead_letter_claims)
+    monkeypatch.setattr(inbox, "dead_letter_claims", reads)
+    shop = open_shop(sqlite_url, workers=False)
+    shop.svc.start()
+    claim(shop)
+    clock.next_timer()
+    began_ms = inbox.now_ms()
+    counts = []
+    # By default, a claim is kept for 30 days.
+    for days in (0, 1, 15):
+        monkeypatch.setattr(inbox, "now_ms", Mock(return_value=began_ms + days * 86_400_000))
+        clock.tick()
+        counts.append(reads.call_count)
+    assert counts == [1, 1, 2]
 
 
 def test_failed_deletion_is_a_problem_until_one_succeeds_or_the_service_stops(open_shop, sqlite_url, clock):

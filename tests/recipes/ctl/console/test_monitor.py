@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from dataclasses import replace
 
 import pytest
 from tornado.httpserver import HTTPServer
 
-from recipes.client.cluster import Cluster
+from recipes.client.cluster import Cluster, Member
 from recipes.ctl.console import server
 from recipes.ctl.console.options import Options
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
-from recipes.ctl.inventory.alerts.monitor import Monitor
+from recipes.ctl.inventory.alerts.monitor import MemberState, Monitor
 from recipes.errors import DeadlineExceededError
 from recipes.testing import EmbeddedCluster
 from tests.recipes.ctl.console.form_client import FormClient
@@ -35,6 +36,31 @@ async def test_console_identifies_the_leader_even_if_the_member_list_request_tim
         assert monitor.leader == reading.member
         assert monitor.name_of(reading.member.id) == f"{reading.member.id:x}"
         monitor.check()
+    finally:
+        await monitor.close()
+
+
+@pytest.mark.parametrize(("voters", "silent", "is_in_doubt"), [(3, 1, False), (3, 2, True), (4, 2, True)])
+async def test_leader_is_in_doubt_while_half_of_the_voters_are_silent(
+    endpoint: str, monkeypatch: pytest.MonkeyPatch, voters: int, silent: int, is_in_doubt: bool
+) -> None:
+    access = ClusterAccess((endpoint,), timeout=30)
+    async with access.client() as kv:
+        status = replace(await kv.maintenance.status(), leader_id=voters)
+
+    async def members(self: Cluster, *, timeout: float | None = None) -> tuple[Member, ...]:
+        return tuple(Member(number, f"m{number}", (), (endpoint,), False) for number in range(1, voters + 1))
+
+    async def read(self: Monitor, member: Member) -> MemberState:
+        return MemberState(member, status if member.id > silent else None, 0.0, "", endpoint)
+
+    monkeypatch.setattr(Cluster, "members", members)
+    monkeypatch.setattr(Monitor, "_read", read)
+    monitor = Monitor(access)
+    try:
+        await monitor.refresh()
+        assert monitor.leader is not None
+        assert monitor.in_doubt.is_set() is is_in_doubt
     finally:
         await monitor.close()
 
