@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import recipes
 from recipes.integrations.sqlalchemy import AsyncOutbox
+from recipes.integrations.sqlalchemy._isolation import background_mode
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -202,3 +203,19 @@ def test_forked_worker_does_not_use_the_connection_pool_of_django(postgresql):
     pytest.importorskip("psycopg_pool")
     output = output_of(PRELOADED_DJANGO_APPLICATION, postgresql.port)
     assert output == ["child has its own connection: True", "parent keeps its connection: True"]
+
+
+def test_connection_whose_mode_cannot_be_restored_does_not_return_to_the_pool(postgresql):
+    engine = create_engine(postgresql.create_database(), **ONE_CONNECTION)
+
+    @event.listens_for(engine, "rollback", once=True)
+    def fail(_connection) -> None:
+        raise RuntimeError("the listener has failed")
+
+    try:
+        with engine.connect() as connection, pytest.raises(RuntimeError, match="listener"), background_mode(connection):
+            assert mode_of(connection) == ("read committed", True)
+        with engine.connect() as connection:
+            assert mode_of(connection) == ("read committed", False)
+    finally:
+        engine.dispose()

@@ -73,3 +73,13 @@ def test_comparisons_grow_linearly_when_long_sequences_differ_everywhere() -> No
     old, new = ([Item(place**power % 101) for place in range(2000)] for power in (2, 3))
     assert list(differences(old, new))
     assert comparisons < 50 * (len(old) + len(new))
+
+
+def test_every_unique_heading_is_matched_between_sections_that_are_too_different_to_search() -> None:
+    headings = ["first", "second", "third", "fourth"]
+    old_section = [place**2 % 101 for place in range(500)]
+    new_section = [place**3 % 101 for place in range(600)]
+    old = [item for heading in headings for item in (heading, *old_section)]
+    new = [*new_section, *(item for heading in headings for item in (heading, *new_section))]
+    removed = {old[index] for gone, _ in differences(old, new) for index in gone}
+    assert removed.isdisjoint(headings)

@@ -47,6 +47,11 @@ def test_cron_state_has_no_next_time_for_an_unknown_time_zone():
     assert (state.state, state.declaration.zone, state.next_time) == ("active", "Mars/Olympus", None)
 
 
+def test_cron_state_has_no_next_time_for_a_declaration_whose_date_is_out_of_range():
+    state = job_state({"a": declared(since=1e300)}, {"a"}, None, 0)
+    assert (state.state, state.next_time) == ("active", None)
+
+
 def test_cron_job_without_a_worker_alerts_for_a_day_from_its_first_missed_run():
     keys = {
         "fires.schedule/report/declared/a": declared(),

@@ -254,6 +254,25 @@ async def test_dns_over_tcp_serves_several_queries_and_evicts_idle_clients(monke
         await writer.wait_closed()
 
 
+@pytest.mark.asyncio
+async def test_dns_over_tcp_lets_other_work_run_between_pipelined_queries() -> None:
+    turns = []
+
+    def echo(message: bytes, _is_tcp: bool) -> bytes:
+        turns.append("query")
+        asyncio.get_running_loop().call_soon(turns.append, "other work")
+        return message
+
+    queries = dns.message.make_query("web.service.kv", "SRV").to_wire(prepend_length=True) * 3
+    async with listener.listening("127.0.0.1", 0, echo) as place:
+        reader, writer = await asyncio.open_connection("127.0.0.1", int(place.rpartition(":")[2]))
+        writer.write(queries)
+        assert await reader.readexactly(len(queries)) == queries
+        writer.close()
+        await writer.wait_closed()
+    assert turns == ["query", "other work"] * 3
+
+
 def failure(*arguments: str) -> str:
     errors = io.BytesIO()
     assert main([*arguments, f"--endpoints=127.0.0.1:{refusing_port()}"], io.BytesIO(), io.BytesIO(), errors, {})
