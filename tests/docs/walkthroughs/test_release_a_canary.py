@@ -10,6 +10,7 @@ from contextlib import closing, contextmanager
 from itertools import cycle, groupby
 from pathlib import Path
 
+import httpx
 import pytest
 
 from tests.docs.pages import ROOT
@@ -27,17 +28,20 @@ THREADS = 4
 class Load:
     """Calls for all users in turn. Each user's calls come from one thread, so they are in order."""
 
-    def __init__(self, version_for: Callable[[int], str]) -> None:
-        self._version_for = version_for
+    def __init__(self, new_client: Callable[[], httpx.Client]) -> None:
+        # Each thread has its own client, because httpcore's pool occasionally closes a connection that another thread
+        # has just taken. The call would then be retried on the only other instance, which has the other version.
+        self._clients = [new_client() for _ in range(THREADS)]
         self._seen: list[list[str]] = [[] for _ in range(USERS)]
         self._stop = threading.Event()
 
-    def _call(self, users: range) -> None:
+    def _call(self, http: httpx.Client, users: range) -> None:
         try:
             for user in cycle(users):
                 if self._stop.is_set():
                     return
-                self._seen[user].append(self._version_for(user))
+                response = http.get("http://carts/", headers={"X-User-Id": f"user-{user}"})
+                self._seen[user].append(response.json()["version"])
         finally:
             self._stop.set()
 
@@ -45,7 +49,9 @@ class Load:
     def running(self) -> Iterator[None]:
         """Make calls during the block, and raise the error of any call that has failed."""
         with ThreadPoolExecutor(THREADS) as pool:
-            threads = [pool.submit(self._call, range(first, USERS, THREADS)) for first in range(THREADS)]
+            threads = [
+                pool.submit(self._call, http, range(first, USERS, THREADS)) for first, http in enumerate(self._clients)
+            ]
             try:
                 yield
             finally:
@@ -83,7 +89,7 @@ def test_release_under_load_on_a_secured_cluster(tmp_path: Path, monkeypatch: py
         for name, value in cluster.add_service("gateway", "gateway:svc").items():
             monkeypatch.setenv(name, value)
         gateway = runpy.run_path("gateway.py")
-        load = Load(gateway["version_for"])
+        load = Load(lambda: gateway["svc"].httpx(services=[gateway["carts"]]))
 
         def release(section: str, shares: dict[str, int], versions: set[str]) -> float:
             reader.read(section)
