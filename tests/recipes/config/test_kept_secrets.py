@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 import pytest_asyncio
 from pydantic import BaseModel, SecretStr
@@ -32,7 +30,7 @@ async def first(kv: Client, store: ConfigStore) -> str:
     return str(version)
 
 
-async def stored(kv: Client) -> Any:
+async def stored(kv: Client):
     return (await kv.get("c")).json()
 
 
@@ -76,14 +74,14 @@ async def test_rollback_of_a_version_that_every_process_has_rejected_needs_no_fl
     ],
     ids=["replaced", "removed", "added"],
 )
-async def test_nested_secret_stays_as_it_is(old: Any, active: Any, expected: Any) -> None:
+async def test_nested_secret_stays_as_it_is(old, active, expected) -> None:
     assert keep_secrets(old, active, (("db", "pin"),)) == (expected, ["db.pin"], [])
 
 
 @pytest.mark.parametrize(
     ("old", "active"), [({"db": {"pin": 1}}, {}), ({}, {"db": {"pin": 2}})], ids=["removed", "added"]
 )
-async def test_secret_in_a_group_that_only_one_version_has_cannot_be_kept(old: Any, active: Any) -> None:
+async def test_secret_in_a_group_that_only_one_version_has_cannot_be_kept(old, active) -> None:
     kept = keep_secrets(old, active, (("db", "pin"),))
     assert (kept.changed, kept.unclear) == (["db"], ["db"])
 
