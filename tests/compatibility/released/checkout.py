@@ -40,8 +40,8 @@ V0_16 = "7eb95b58"
 
 RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12, V0_13, V0_14, V0_15, V0_16)
 
-LATEST = V0_15
-LATEST_VERSION = "0.15.0"
+LATEST = V0_16
+LATEST_VERSION = "0.16.0"
 """The last release before this checkout's version. The benchmarks compare with it, and many tests run beside it."""
 
 
