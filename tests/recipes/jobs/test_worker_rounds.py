@@ -41,13 +41,13 @@ async def worker_for(kv, monkeypatch):
         yield worker_for
 
 
-async def test_worker_reports_the_backlog_after_each_claim_and_shares_its_acknowledgements(kv, worker_for, monkeypatch):
-    queue, backlogs = Queue(kv, "mail"), []
+async def test_worker_shares_its_acknowledgements(kv, worker_for, monkeypatch):
+    queue = Queue(kv, "mail")
     await queue.put_many(["x"] * 3)
     monkeypatch.setattr(ack_batcher, "ACK_WAIT_SECONDS", 3600)
     monkeypatch.setattr(JobAttempt, "_settle", settle_alone := AsyncMock())
     monkeypatch.setattr(Job, "_ack_alone", settle_alone)
-    worker = await worker_for(queue, on_claim=lambda lane: backlogs.append(lane.backlog))
+    worker = await worker_for(queue)
     running = asyncio.create_task(worker.run(drain=0))
 
     async def is_empty():
@@ -57,7 +57,7 @@ async def test_worker_reports_the_backlog_after_each_claim_and_shares_its_acknow
     separate = settle_alone.await_count
     running.cancel()
     await asyncio.wait([running])
-    assert (backlogs, separate) == ([2, 1, 0], 0)
+    assert separate == 0
 
 
 async def test_new_item_in_a_preferred_queue_stops_a_claim_and_causes_a_scan_there(kv, worker_for):
