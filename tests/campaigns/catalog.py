@@ -68,11 +68,33 @@ _OLD_PACKAGES = (
     "with this Tornado, a handshake gets 501",
 )
 
-_MAIN_SUITE = Step("test", "Python 3.11 on Debian 12, x86-64: the main suite", "make test", inputs=EVERYTHING)
+_MAIN_SUITE = Step(
+    "test", "Python 3.11 on Debian 12, x86-64: the main suite", "make test", inputs=EVERYTHING, reads_docstrings=True
+)
 
 _QUICK_CHECKS = [
-    Step("lint", "Style, types and import contracts", "make lint", inputs=EVERYTHING, prints_result=False),
-    Step("docs", "The manual builds, and its search works", "make test-search", needs=_BROWSER, inputs=EVERYTHING),
+    Step(
+        "lint",
+        "Style, types and import contracts",
+        "make lint",
+        inputs=EVERYTHING,
+        reads_docstrings=True,
+        prints_result=False,
+    ),
+    Step(
+        "docs",
+        "The manual builds, and its search works",
+        "make test-search",
+        needs=_BROWSER,
+        inputs=EVERYTHING,
+        reads_docstrings=True,
+    ),
+    Step(
+        "proxies",
+        "The blocking classes have the signatures and docstrings of the async ones",
+        "python -m pytest -q tests/recipes/sync/test_api_parity.py",
+        reads_docstrings=True,
+    ),
     Step(
         "wheel",
         "A wheel installs and runs",

@@ -7,6 +7,8 @@ import re
 import subprocess
 from pathlib import Path
 
+from tests.campaigns.trust.syntax import executable_form
+
 RESULTS_FILE = "tests/campaigns/trust/results.json"
 
 _MEASURED = re.compile(rb"^<!-- (bench [a-z-]+|\w+ results) -->$.*?^<!-- end -->$", re.DOTALL | re.MULTILINE)
@@ -17,10 +19,13 @@ def git(root: Path, *arguments: str) -> str:
     return subprocess.check_output(["git", *arguments], cwd=root, text=True).strip()
 
 
-def fingerprint(root: Path, inputs: tuple[str, ...]) -> str:
+def fingerprint(root: Path, inputs: tuple[str, ...], *, with_docstrings: bool = False) -> str:
     """Return a hash of the files below these paths, whether or not they are committed.
 
     The results and tables that steps write do not count. Otherwise each step would make the earlier ones stale.
+
+    Args:
+        with_docstrings: Whether the docstrings, comments and layout of Python files count too.
     """
     listing = git(root, "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *inputs)
     digest = hashlib.sha256()
@@ -31,5 +36,7 @@ def fingerprint(root: Path, inputs: tuple[str, ...]) -> str:
         content = path.read_bytes()
         if path.suffix == ".md":
             content = _MEASURED.sub(b"", content)
+        elif path.suffix == ".py" and not with_docstrings:
+            content = executable_form(name, content)
         digest.update(f"{name}\0{len(content)}\0".encode() + content)
     return digest.hexdigest()[:16]

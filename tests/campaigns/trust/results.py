@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass
+from functools import cache, partial
 from pathlib import Path
 
 from tests.campaigns.trust.fingerprint import RESULTS_FILE, fingerprint
@@ -54,11 +55,13 @@ class Results:
 
     def remaining(self, steps: list[Step]) -> list[Step]:
         """Return the steps that have not passed on the present code."""
-        present = {inputs: fingerprint(self._root, inputs) for inputs in {step.inputs for step in steps}}
+        present = cache(partial(fingerprint, self._root))
 
         def has_passed(step: Step) -> bool:
             latest = self.latest(step)
-            return latest is not None and latest.passed and latest.fingerprint == present[step.inputs]
+            if latest is None or not latest.passed:
+                return False
+            return latest.fingerprint == present(step.inputs, with_docstrings=step.reads_docstrings)
 
         return [step for step in steps if not has_passed(step)]
 

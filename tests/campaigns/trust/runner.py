@@ -79,7 +79,7 @@ def _new_log(directory: Path) -> Path:
 async def _run_step(root: Path, step: Step) -> Attempt:
     log = _new_log(root / LOGS / step.name)
     # Take the fingerprint of the code first, so that an edit during the step makes the result stale.
-    tested = fingerprint(root, step.inputs)
+    tested = fingerprint(root, step.inputs, with_docstrings=step.reads_docstrings)
     commit = git(root, "rev-parse", "--short=8", "HEAD")
     began = time.monotonic()
     try:

@@ -64,6 +64,7 @@ class Step:
         description: What a pass shows. The manual's tables quote it.
         needs: Names from ``requirements.py``. Without these, the command would fail or would silently test less.
         inputs: A change in these paths makes an earlier pass stale.
+        reads_docstrings: Whether a change of only docstrings or comments does that too.
         expected_skips: Patterns for the reasons to skip a test in this step, besides those in ``verdict.py``.
         prints_result: Whether the output must have a campaign's summary or pytest's count of passed tests.
         timeout_seconds: This only ends a step that hangs. A simulation can wait for the CPU for most of an hour.
@@ -75,6 +76,7 @@ class Step:
     lane: Lane = Lane.ALONE
     needs: tuple[str, ...] = ()
     inputs: tuple[str, ...] = PRODUCT
+    reads_docstrings: bool = False
     expected_skips: tuple[str, ...] = ()
     prints_result: bool = True
     timeout_seconds: float = 7200

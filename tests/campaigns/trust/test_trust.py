@@ -223,6 +223,48 @@ def test_an_edit_repeats_only_the_server_campaigns_that_it_can_affect(
     assert {name for name in before if fingerprint(root, INPUTS[name]) != before[name]} == repeated
 
 
+DOCUMENTED = '''"""A module."""
+LIMIT = 5
+"""A constant."""
+def double(number):
+    """Return twice a number.
+
+    >>> double(1)
+    2
+    """
+    # A comment.
+    return 2 * number if number else "none"
+'''
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "changes_behaviour"),
+    [
+        ("A module.", "A module\\nof two lines.", False),
+        ("A constant.", "The limit.", False),
+        ("Return twice", "Double", False),
+        ("# A comment.", "# Another\n    # comment.", False),
+        ("2 * number", "(2*number)", False),
+        ("2 * number", "3 * number", True),
+        ('"none"', '"zero"', True),
+        ("LIMIT = 5", "LIMIT = 6", True),
+        ("double(1)", "double(2)", True),
+        ("    2\n", "    3\n", True),
+    ],
+)
+def test_rewording_repeats_only_the_steps_that_read_docstrings(root: Path, old, new, changes_behaviour) -> None:
+    long_check = step("long", inputs=("module.py",))
+    docs = step("docs", inputs=("module.py",), reads_docstrings=True)
+    (root / "module.py").write_text(DOCUMENTED)
+    assert check(root, long_check, docs) == 0
+    (root / "module.py").write_text(DOCUMENTED.replace(old, new))
+    assert Results(root).remaining([long_check, docs]) == ([long_check, docs] if changes_behaviour else [docs])
+
+
+def test_only_quick_steps_read_docstrings() -> None:
+    assert {each.name for each in STEPS if each.reads_docstrings} == {"lint", "docs", "proxies", "test"}
+
+
 def test_all_other_steps_depend_on_the_recipes() -> None:
     assert {name for name, inputs in INPUTS.items() if {"recipes", "."}.isdisjoint(inputs)} == WITHOUT_RECIPES
 
