@@ -27,6 +27,9 @@ reason for each.
 takes several minutes. Later runs repeat that only for the test files that a change affects. An interrupted run resumes
 when the same command is repeated.
 
+The seed is taken from the commit and the tests, so a run after new tests draws a new sample. Only the first score of a
+sample counts. ``SEED`` repeats an earlier sample, to check that the new tests kill its survivors.
+
 The target is 90 %. The scores in ``tests/campaigns/README.md`` come from these samples:
 
 - The recipes and the outbox: 120 of 4,700 mutants, with seed 2026, on 0.9.0.dev0.

@@ -10,6 +10,7 @@ import os
 import sys
 import time
 import tomllib
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
@@ -17,7 +18,7 @@ from queue import SimpleQueue
 from random import Random
 
 from tests.campaigns.mutation import line_index
-from tests.campaigns.mutation.areas import AREAS, MODULES, ROOT
+from tests.campaigns.mutation.areas import AREAS, MODULES, ROOT, TEST_PATHS
 from tests.campaigns.mutation.changes import changed_lines, files_written_with
 from tests.campaigns.mutation.line_index import RecordedTest, choose_tests
 from tests.campaigns.mutation.mutants import Mutant, mutants_of
@@ -25,20 +26,21 @@ from tests.campaigns.mutation.outcomes import Outcome, StoredOutcomes
 from tests.campaigns.mutation.trial import find_killer, repeatable_failure
 from tests.campaigns.mutation.workspace import Workspace, exclusive
 from tests.campaigns.summary import print_summary
+from tests.campaigns.trust.fingerprint import fingerprint, git
 from tests.compatibility.released.checkout import LATEST
 
 SCORE_MIN = 0.9
 
-_UNUSED_TESTS = {"bench", "campaigns", "compatibility", "docs", "examples", "platforms", "support"}
-"""These test the tools and the manual, or need programs other than this checkout's."""
-
-TEST_PATHS = sorted(
-    path.relative_to(ROOT).as_posix()
-    for path in (ROOT / "tests").iterdir()
-    if path.match("test_*.py") or (path.is_dir() and path.name not in _UNUSED_TESTS)
-)
-
 EQUIVALENT = Path(__file__).with_name("equivalent.toml")
+
+
+def seed_of(root: Path) -> int:
+    """Return the seed of a checkout's commit.
+
+    Uncommitted tests change the seed too. Otherwise a sample would be scored with the tests of its own survivors.
+    """
+    tests = fingerprint(root, ("tests/*.py",), with_docstrings=True)
+    return zlib.crc32(f"{git(root, 'rev-parse', 'HEAD')} {tests}".encode())
 
 
 def select(filters: list[str], count: int, seed: int, changed: dict[str, set[int]] | None = None) -> list[Mutant]:
@@ -147,7 +149,9 @@ def main() -> int:
         help='mutate the lines of any module that have changed since this commit; "release" means the last release',
     )
     parser.add_argument("--mutants", type=int, default=120, help="the size of the sample (default: %(default)s)")
-    parser.add_argument("--seed", type=int, default=0, help="selects the sample (default: %(default)s)")
+    parser.add_argument(
+        "--seed", type=int, help="repeats an earlier sample (default: a seed that is taken from the commit)"
+    )
     parser.add_argument("--jobs", type=int, default=2 * (os.cpu_count() or 1), help="parallel runs of pytest")
     parser.add_argument("--tests", nargs="+", default=TEST_PATHS, help="directories and files of tests to use")
     parser.add_argument(
@@ -158,8 +162,9 @@ def main() -> int:
         parser.error("this campaign needs Linux")
     commit = LATEST if options.since == "release" else options.since
     changed = None if commit is None else changed_lines(ROOT, commit)
+    seed = seed_of(ROOT) if options.seed is None else options.seed
     # Without `--only`, filter by the empty string, which matches every mutant's name.
-    mutants = select(options.only or [""], options.mutants, options.seed, changed)
+    mutants = select(options.only or [""], options.mutants, seed, changed)
     if not mutants:
         print_summary("no changed line has a mutant")
         return 0

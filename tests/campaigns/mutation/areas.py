@@ -17,6 +17,15 @@ _OMITTED = (
     "ctl/process/*.py",
 )
 
+_UNUSED_TESTS = {"bench", "campaigns", "compatibility", "docs", "examples", "platforms", "support"}
+"""These test the tools and the manual, or need programs other than this checkout's."""
+
+TEST_PATHS = sorted(
+    path.relative_to(ROOT).as_posix()
+    for path in (ROOT / "tests").iterdir()
+    if path.match("test_*.py") or (path.is_dir() and path.name not in _UNUSED_TESTS)
+)
+
 _FURTHER_TESTS = {"integrations": ("tests/recipes/fanout/", "tests/recipes/outbox/"), "embedded": ("tests/embedded/",)}
 """The tests of a package that are not in the directory with its name."""
 

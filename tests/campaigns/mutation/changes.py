@@ -24,15 +24,28 @@ _DIFF = (
 )
 
 
+def merge_base(root: Path, commit: str) -> str:
+    """Return the newest commit that the checkout has in common with ``commit``."""
+    try:
+        return git(root, "merge-base", commit, "HEAD")
+    except subprocess.CalledProcessError:
+        raise SystemExit(f"git cannot compare with {commit!r}. Name a commit that this clone has.") from None
+
+
+def changed_files(root: Path, base: str, *paths: str) -> list[str]:
+    """Return the files that were added, edited or deleted since a commit, whether or not that is committed."""
+    return [
+        *git(root, "diff", "--name-only", "--no-renames", base, "--", *paths).splitlines(),
+        *_untracked(root, *paths),
+    ]
+
+
 def changed_lines(root: Path, commit: str) -> dict[str, set[int]]:
     """Return the numbers of each module's new and edited lines, whether or not they are committed.
 
     If ``commit`` is on a branch that has moved on, its later changes do not count.
     """
-    try:
-        diff = git(root, *_DIFF, "--merge-base", commit, "--", *PACKAGES)
-    except subprocess.CalledProcessError:
-        raise SystemExit(f"git cannot compare with {commit!r}. Name a commit that this clone has.") from None
+    diff = git(root, *_DIFF, merge_base(root, commit), "--", *PACKAGES)
     lines: dict[str, set[int]] = defaultdict(set)
     path = ""
     for row in diff.split("\n"):
@@ -48,7 +61,7 @@ def changed_lines(root: Path, commit: str) -> dict[str, set[int]]:
 
 def files_written_with(root: Path, module: str, lines: range) -> frozenset[str]:
     """Return the files in ``tests`` that were changed by the same commits as some lines, or are not committed yet."""
-    files = [*git(root, "diff", "--name-only", "HEAD", "--", "tests").splitlines(), *_untracked(root, "tests")]
+    files = changed_files(root, "HEAD", "tests")
     if not _untracked(root, module):
         blame = git(root, "blame", "--porcelain", f"-L{lines[0]},{lines[-1]}", "--", module)
         commits = set(re.findall(r"^([0-9a-f]{40,}) \d", blame, re.MULTILINE))

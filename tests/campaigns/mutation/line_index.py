@@ -24,9 +24,9 @@ from tests.campaigns.mutation import probe_map
 from tests.campaigns.mutation.areas import own_tests
 from tests.campaigns.mutation.mutants import Mutant
 from tests.campaigns.mutation.probes import Probes
-from tests.campaigns.mutation.workspace import HOME, Workspace, write_atomically
+from tests.campaigns.mutation.workspace import HOME, Workspace, contents_hash, write_atomically
 
-STORED = HOME / "records"
+STORED = HOME / "index"
 
 PENALTY = 5
 """For each step of distance from a mutant, a test is ranked as if it took this many times as long."""
@@ -56,11 +56,14 @@ class RecordedTest:
 
     def distance(self, mutant: Mutant, written_with: frozenset[str]) -> int:
         """Return 0 if the test was probably written for the mutant's code, 1 if for its package, and otherwise 2."""
-        if self.file in written_with:
-            return 0
-        if not self.file.startswith(own_tests(mutant.module)):
-            return 2
-        return 0 if PurePosixPath(mutant.module).stem.lstrip("_") in PurePosixPath(self.file).stem else 1
+        return 0 if self.file in written_with else distance(self.file, mutant.module)
+
+
+def distance(test_file: str, module: str) -> int:
+    """Return 0 if a test file is named after a module, 1 if it was written for its package, and otherwise 2."""
+    if not test_file.startswith(own_tests(module)):
+        return 2
+    return 0 if PurePosixPath(module).stem.lstrip("_") in PurePosixPath(test_file).stem else 1
 
 
 def choose_tests(
@@ -89,20 +92,25 @@ def load(workspace: Workspace, paths: list[str], mutants: list[Mutant], jobs: in
 
     Slow tests are recorded only in the files that were written for the mutants' packages.
     """
-    probes = Probes(workspace.root)
-    records = _Records(workspace, probes)
-    files = [file for path in paths for file in _test_files(workspace.root, path)]
+    files = files_below(workspace.root, paths)
     own_prefixes = tuple({prefix for mutant in mutants for prefix in own_tests(mutant.module)})
+    return list(refresh(workspace, files, jobs, own_prefixes).tests(files, mutants))
+
+
+def refresh(workspace: Workspace, files: list[str], jobs: int, slow_prefixes: tuple[str, ...] = ()) -> Records:
+    """Record the test files that have no current record. Those with one of the prefixes also run their slow tests."""
+    probes = Probes(workspace.root)
+    records = Records(workspace.root, probes)
     outdated: dict[bool, list[str]] = {True: [], False: []}
     for file in files:
-        with_slow = file.startswith(own_prefixes)
+        with_slow = file.startswith(slow_prefixes)
         if not records.is_current(file, with_slow=with_slow):
             outdated[with_slow].append(file)
     if count := sum(map(len, outdated.values())):
         print(f"Recording the lines that {count} test files execute.", flush=True)
         with probes.installed(), ThreadPoolExecutor(jobs) as pool:
             batches = [
-                pool.submit(records.update, group[start : start + BATCH_FILES], with_slow=with_slow)
+                pool.submit(records.update, workspace, group[start : start + BATCH_FILES], with_slow=with_slow)
                 for with_slow, group in outdated.items()
                 for start in range(0, len(group), BATCH_FILES)
             ]
@@ -111,23 +119,27 @@ def load(workspace: Workspace, paths: list[str], mutants: list[Mutant], jobs: in
                     batch.result()
             finally:
                 pool.shutdown(cancel_futures=True)
-    return list(records.tests(files, mutants))
+    return records
 
 
-def _test_files(root: Path, path: str) -> list[str]:
-    found = [root / path] if path.endswith(".py") else sorted((root / path).rglob("test_*.py"))
+def files_below(root: Path, paths: list[str]) -> list[str]:
+    """Return the test files that are among some paths, or below them."""
+    found = []
+    for path in paths:
+        found += [root / path] if path.endswith(".py") else sorted((root / path).rglob("test_*.py"))
     return [file.relative_to(root).as_posix() for file in found]
 
 
-def _marks(test: dict) -> bytes:
+def marks_of(test: dict) -> bytes:
+    """Return a byte for each probe of the record's layout, which is 1 if the test has reached the probe."""
     return zlib.decompress(b64decode(test["marks"]))
 
 
-class _Records:
+class Records:
     """The stored records. Each refers to a *layout*, which lists the probes' names at the time of its recording."""
 
-    def __init__(self, workspace: Workspace, probes: Probes) -> None:
-        self._workspace = workspace
+    def __init__(self, root: Path, probes: Probes) -> None:
+        self._root = root
         self._probes = probes.all
         names = json.dumps([probe.name for probe in self._probes])
         self._layout = hashlib.sha256(names.encode()).hexdigest()[:16]
@@ -136,20 +148,18 @@ class _Records:
 
     def is_current(self, file: str, *, with_slow: bool) -> bool:
         """Return whether a test file has a record that still holds, and that includes its slow tests if required."""
-        record = self._read(file)
-        if record is None or record["source"] != self._workspace.fingerprint(file):
-            return False
-        if with_slow and not record["with_slow"]:
+        record = read_record(self._root, file)
+        if record is None or (with_slow and not record["with_slow"]):
             return False
         changed = self._changed_probes(record["layout"])
-        return not changed or not any(changed & int.from_bytes(_marks(test)) for test in record["tests"].values())
+        return not changed or not any(changed & int.from_bytes(marks_of(test)) for test in record["tests"].values())
 
-    def update(self, files: list[str], *, with_slow: bool) -> None:
+    def update(self, workspace: Workspace, files: list[str], *, with_slow: bool) -> None:
         """Run test files, and store their records."""
-        recorded = _record(self._workspace, files, len(self._probes), with_slow=with_slow)
+        recorded = _record(workspace, files, len(self._probes), with_slow=with_slow)
         for file in files:
             record = {
-                "source": self._workspace.fingerprint(file),
+                "source": contents_hash(self._root, file),
                 "layout": self._layout,
                 "with_slow": with_slow,
                 "tests": recorded.get(file, {}),
@@ -157,7 +167,7 @@ class _Records:
             write_atomically(STORED / f"{file}.json", json.dumps(record))
 
     def tests(self, files: list[str], mutants: list[Mutant]) -> Iterator[RecordedTest]:
-        """Yield the recorded tests of some files."""
+        """Yield the tests of some files that passed when they were recorded."""
         mutated = {(mutant.module, line) for mutant in mutants for line in mutant.lines}
         wanted = {
             probe.name: probe for probe in self._probes if any((probe.module, line) in mutated for line in probe.lines)
@@ -165,33 +175,42 @@ class _Records:
 
         @cache
         def positions(layout: str) -> dict[int, str]:
-            return {position: name for position, name in enumerate(_read_layout(layout)) if name in wanted}
+            return {position: name for position, name in enumerate(read_layout(layout)) if name in wanted}
 
-        for record in map(self._read, files):
+        for file in files:
+            record = read_record(self._root, file)
             for node_id, test in record["tests"].items():
-                marks = _marks(test)
+                if not test["passed"]:
+                    continue
+                marks = marks_of(test)
                 lines = defaultdict(list)
                 for position, name in positions(record["layout"]).items():
                     if marks[position]:
                         lines[wanted[name].module] += wanted[name].lines
                 yield RecordedTest(node_id, test["seconds"], dict(lines))
 
-    def _read(self, file: str) -> dict | None:
-        path = STORED / f"{file}.json"
-        return json.loads(path.read_text()) if path.exists() else None
-
     def _find_changed_probes(self, layout: str) -> int:
         """Return the marks of a layout's probes whose functions have changed since, as one number."""
         current = {probe.name for probe in self._probes}
-        return int.from_bytes(bytes(name not in current for name in _read_layout(layout)))
+        return int.from_bytes(bytes(name not in current for name in read_layout(layout)))
 
 
-def _read_layout(layout: str) -> list[str]:
+def read_record(root: Path, file: str) -> dict | None:
+    """Return a test file's record, or None if it has none or has been edited since."""
+    path = STORED / f"{file}.json"
+    if not path.exists():
+        return None
+    record = json.loads(path.read_text())
+    return record if record["source"] == contents_hash(root, file) else None
+
+
+def read_layout(layout: str) -> list[str]:
+    """Return the names of a layout's probes, in the order of their marks."""
     return json.loads((STORED / f"{layout}.json").read_text())
 
 
 def _record(workspace: Workspace, files: list[str], probe_count: int, *, with_slow: bool) -> dict[str, dict]:
-    """Return the passed tests of each file."""
+    """Return the tests of each file."""
     log = STORED / f"{files[0]}.log"
     log.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory() as directory:
@@ -207,5 +226,5 @@ def _record(workspace: Workspace, files: list[str], probe_count: int, *, with_sl
         if not has_run or not output.exists():
             raise SystemExit(f"pytest could not record the tests' lines; see {log}")
         if status == pytest.ExitCode.TESTS_FAILED:
-            print(f"Some tests fail while their lines are recorded, and will not be used; see {log}", flush=True)
+            print(f"Some tests fail while their lines are recorded; see {log}", flush=True)
         return json.loads(output.read_text())

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from tests.campaigns.mutation.areas import product_modules
 from tests.campaigns.mutation.line_index import RecordedTest
 from tests.campaigns.mutation.mutants import Mutant
-from tests.campaigns.mutation.workspace import HOME, Workspace, write_atomically
+from tests.campaigns.mutation.workspace import HOME, Workspace, contents_hash, write_atomically
 
 STORED = HOME / "outcomes"
 
@@ -32,9 +32,9 @@ class StoredOutcomes:
 
     def __init__(self, workspace: Workspace) -> None:
         """The workspace must not hold a mutant."""
-        self._workspace = workspace
-        self._product = workspace.fingerprint(*product_modules(workspace.root))
-        self._tests = workspace.fingerprint(*sorted(workspace.root.glob("tests/**/*.py")))
+        self._root = workspace.root
+        self._product = contents_hash(workspace.root, *product_modules(workspace.root))
+        self._tests = contents_hash(workspace.root, *sorted(workspace.root.glob("tests/**/*.py")))
 
     def find(self, mutant: Mutant, tests: list[RecordedTest]) -> Outcome | None:
         """Return the stored outcome of a mutant, if it still holds."""
@@ -55,7 +55,7 @@ class StoredOutcomes:
         """Return a hash of all that an outcome depends on."""
         if killer is None:
             return _digest(self._product, mutant.source(), self._tests, *(test.node_id for test in tests))
-        return _digest(self._product, mutant.source(), self._workspace.fingerprint(killer.partition("::")[0]))
+        return _digest(self._product, mutant.source(), contents_hash(self._root, killer.partition("::")[0]))
 
 
 def _digest(*texts: str) -> str:

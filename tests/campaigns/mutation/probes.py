@@ -20,12 +20,12 @@ from types import CodeType
 
 from tests.campaigns.mutation import probe_map
 from tests.campaigns.mutation.areas import product_modules
+from tests.campaigns.trust.syntax import BLOCKS, is_docstring, remove_docstrings
 
 MAP_MODULE = "_probe_map"
 """The name under which a workspace has its copy of ``probe_map``."""
 
-_FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-_BLOCKS = ("body", "orelse", "finalbody", "handlers", "cases")
+Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class Probe:
     """A simple statement, or the header of a compound statement or of an exception handler.
 
     Attributes:
-        name: Stays the same until the text of its function changes.
+        name: Its function's name, a hash of that function's code, and a number, separated by spaces.
     """
 
     name: str
@@ -50,8 +50,10 @@ class Probes:
         self._first: dict[str, int] = {}
         for module in product_modules(root):
             self._first[module] = len(self.all)
-            source = (root / module).read_text(encoding="utf-8")
-            self.all += [probe for probe, _, _ in _places(module, source, ast.parse(source))]
+            tree = ast.parse((root / module).read_bytes(), module)
+            remove_docstrings(tree)
+            for name, function in functions(module, tree).items():
+                self.all += probes_of(name, function).values()
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -76,11 +78,11 @@ class _ProbingLoader(SourceFileLoader):
         self._first_probe = first_probe
 
     def source_to_code(self, data: bytes, path: str) -> CodeType:
-        source = data.decode()
-        tree = ast.parse(source)
-        places = list(_places(self.name, source, tree))
-        for number, (_, block, statement) in enumerate(places, self._first_probe):
-            _insert(f"__marks__[{number}] = 1", block, statement)
+        tree = ast.parse(data)
+        places = [place for function in functions(self.name, tree).values() for place in _places(function)]
+        for number, (block, node) in enumerate(places, self._first_probe):
+            place = (node.body, node.body[0]) if isinstance(node, ast.ExceptHandler) else (block, node)
+            _insert(f"__marks__[{number}] = 1", *place)
         if places:
             first = next(statement for statement in tree.body if not _is_preamble(statement))
             _insert(f"from {MAP_MODULE} import marks as __marks__", tree.body, first)
@@ -98,39 +100,52 @@ def _is_preamble(statement: ast.AST) -> bool:
     """Return whether it is a docstring or a ``__future__`` import, before which nothing may stand."""
     if isinstance(statement, ast.ImportFrom):
         return statement.module == "__future__"
-    return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+    return is_docstring(statement)
 
 
-def _places(module: str, source: str, tree: ast.Module) -> Iterator[tuple[Probe, list[ast.stmt], ast.stmt]]:
-    """Yield each probe, the block that it belongs in, and the statement that it must precede."""
-    lines = source.split("\n")
-    for function in _outermost_functions(tree):
-        text = "\n".join([module, *lines[function.lineno - 1 : function.end_lineno]])
-        digest = hashlib.sha256(text.encode()).hexdigest()[:12]
-        for number, (block, node) in enumerate(_descendants(function)):
-            if isinstance(node, ast.match_case) or _is_preamble(node):
-                continue
-            last_line = max(node.lineno, node.body[0].lineno - 1) if hasattr(node, "body") else node.end_lineno
-            probe = Probe(f"{digest}:{number}", module, range(node.lineno, last_line + 1))
-            yield (probe, node.body, node.body[0]) if isinstance(node, ast.ExceptHandler) else (probe, block, node)
+def functions(module: str, tree: ast.Module) -> dict[str, Function]:
+    """Return a module's outermost functions by a unique name, such as ``recipes/locks/lock.py:Lock.acquire``."""
+    found: dict[str, Function] = {}
+    for qualified_name, function in _outermost_functions(tree, f"{module}:"):
+        # Overloads, and the getter and setter of a property, share a name.
+        while qualified_name in found:
+            qualified_name += "'"
+        found[qualified_name] = function
+    return found
+
+
+def probes_of(name: str, function: Function) -> dict[ast.AST, Probe]:
+    """Return the probe of each statement and exception handler in a function whose docstrings have been removed."""
+    module = name.partition(":")[0]
+    digest = hashlib.sha256(ast.dump(function).encode()).hexdigest()[:12]
+    probes = {}
+    for number, (_, node) in enumerate(_places(function)):
+        body = getattr(node, "body", None)
+        last_line = max(node.lineno, body[0].lineno - 1) if body else node.end_lineno
+        probes[node] = Probe(f"{name} {digest} {number}", module, range(node.lineno, last_line + 1))
+    return probes
 
 
 def _children(node: ast.AST) -> Iterator[tuple[list, ast.AST]]:
-    for name in _BLOCKS:
+    for name in BLOCKS:
         block = getattr(node, name, [])
         for child in block:
             yield block, child
 
 
-def _descendants(node: ast.AST) -> Iterator[tuple[list, ast.AST]]:
+def _places(node: ast.AST) -> Iterator[tuple[list, ast.AST]]:
+    """Yield each statement and exception handler below a node, with the block that contains it."""
     for block, child in _children(node):
-        yield block, child
-        yield from _descendants(child)
+        if not isinstance(child, ast.match_case) and not is_docstring(child):
+            yield block, child
+        yield from _places(child)
 
 
-def _outermost_functions(node: ast.AST) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
+def _outermost_functions(node: ast.AST, prefix: str) -> Iterator[tuple[str, Function]]:
     for _, child in _children(node):
-        if isinstance(child, _FUNCTIONS):
-            yield child
+        if isinstance(child, Function):
+            yield prefix + child.name, child
+        elif isinstance(child, ast.ClassDef):
+            yield from _outermost_functions(child, f"{prefix}{child.name}.")
         else:
-            yield from _outermost_functions(child)
+            yield from _outermost_functions(child, prefix)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from _probe_map import marks
 
-from tests.support.suites import needs_etcd, suite_of
+from tests.support.suites import is_slow, needs_etcd, suite_of
 
 
 def _take_marks() -> int:
@@ -23,7 +23,7 @@ def _take_marks() -> int:
 
 
 class Recorder:
-    """Writes a JSON file with an entry for each test that has passed."""
+    """Writes a JSON file with an entry for each test that has run, and for each file that could not be imported."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -33,7 +33,10 @@ class Recorder:
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         """What a file executes while it is imported, such as a decorator, counts for all its tests."""
-        self._marks_of_import[report.nodeid.partition("::")[0]] |= _take_marks()
+        file = report.nodeid.partition("::")[0]
+        self._marks_of_import[file] |= _take_marks()
+        if report.failed:
+            self._add(file, [report], is_slow=False)
 
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         items[:] = [item for item in items if suite_of(item) != "release" and not needs_etcd(item)]
@@ -42,13 +45,8 @@ class Recorder:
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
         self._reports = []
         result = yield
-        file = item.nodeid.partition("::")[0]
-        reached = _take_marks() | self._marks_of_import[file]
-        if all(report.passed for report in self._reports):
-            self._files[file][item.nodeid] = {
-                "seconds": sum(report.duration for report in self._reports),
-                "marks": b64encode(zlib.compress(reached.to_bytes(len(marks)), level=1)).decode(),
-            }
+        if not any(report.skipped for report in self._reports):
+            self._add(item.nodeid, self._reports, is_slow=is_slow(item))
         return result
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -56,6 +54,16 @@ class Recorder:
 
     def pytest_sessionfinish(self) -> None:
         self._path.write_text(json.dumps(self._files))
+
+    def _add(self, node_id: str, reports: list[pytest.TestReport | pytest.CollectReport], *, is_slow: bool) -> None:
+        file = node_id.partition("::")[0]
+        reached = _take_marks() | self._marks_of_import[file]
+        self._files[file][node_id] = {
+            "passed": all(report.passed for report in reports),
+            "is_slow": is_slow,
+            "seconds": sum(getattr(report, "duration", 0) for report in reports),
+            "marks": b64encode(zlib.compress(reached.to_bytes(len(marks)), level=1)).decode(),
+        }
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -6,7 +6,6 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
-from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
@@ -14,14 +13,16 @@ import pytest
 pytest.importorskip("cosmic_ray")
 pytest.importorskip("fcntl")
 
-from tests.campaigns.mutation import line_index, outcomes, trial
-from tests.campaigns.mutation.__main__ import TEST_PATHS, read_equivalent, report, select
-from tests.campaigns.mutation.areas import AREAS, OWN_TESTS, ROOT, own_tests, product_modules
+from tests.campaigns.catalog import STEPS
+from tests.campaigns.mutation import line_index, trial
+from tests.campaigns.mutation.__main__ import read_equivalent, report, seed_of, select
+from tests.campaigns.mutation.areas import AREAS, OWN_TESTS, ROOT, TEST_PATHS, own_tests, product_modules
 from tests.campaigns.mutation.changes import changed_lines, files_written_with
 from tests.campaigns.mutation.line_index import RecordedTest, choose_tests
 from tests.campaigns.mutation.mutants import mutants_of
 from tests.campaigns.mutation.outcomes import Outcome, StoredOutcomes
 from tests.campaigns.mutation.probes import Probes
+from tests.campaigns.mutation.sample_checkout import GATE, GATE_SOURCE, GATE_TESTS, commit, sample_workspace, write
 from tests.campaigns.mutation.workspace import Workspace
 from tests.campaigns.trust.fingerprint import git
 from tests.support.platforms import needs_linux
@@ -58,72 +59,9 @@ class Gate:
 '''
 
 
-GATE = "recipes/gate.py"
-
-GATE_SOURCE = '''"""A gate."""
-from __future__ import annotations
-
-
-def divide(number):
-    """Return the inverse."""
-    try:
-        return 1 / number
-    except ZeroDivisionError:
-        return 0
-
-
-def sign(number):
-    if number > 0:
-        return 1
-    return -1
-'''
-
-GATE_TESTS = {
-    "tests/recipes/test_divide.py": """
-from recipes.gate import divide
-
-def test_one():
-    assert divide(1) == 1
-
-def test_zero():
-    assert divide(0) == 0
-
-def test_failure():
-    assert divide(2) == 2
-""",
-    "tests/recipes/test_sign.py": """
-import subprocess, sys
-
-def test_killed_child():
-    program = "import os; from recipes.gate import sign; sign(1); os.kill(os.getpid(), 9)"
-    assert subprocess.run([sys.executable, "-c", program]).returncode == -9
-""",
-}
-
-
-def write(root: Path, files: dict[str, str]) -> None:
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
-
-
 @pytest.fixture
 def workspace(tmp_path, monkeypatch) -> Workspace:
-    """A workspace with a product of one module, its tests, and the campaign's plugins."""
-    checkout = tmp_path / "checkout"
-    plugins = ["__init__", "support/suites", "campaigns/mutation/recorder", "campaigns/mutation/selector"]
-    write(checkout, {f"tests/{name}.py": (ROOT / f"tests/{name}.py").read_text() for name in plugins})
-    supervisor = "import os, sys; os.execv(sys.argv[1], sys.argv[1:])"
-    write(checkout, {"tests/campaigns/trust/supervisor.py": supervisor, "pyproject.toml": ""})
-    write(checkout, {"recipes/__init__.py": "", GATE: GATE_SOURCE, **GATE_TESTS})
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    monkeypatch.setenv("PYTEST_PLUGINS", "pytest_timeout")
-    monkeypatch.setattr("tests.campaigns.mutation.workspace.ROOT", checkout)
-    monkeypatch.setattr("tests.campaigns.mutation.workspace.HOME", tmp_path)
-    monkeypatch.setattr("tests.campaigns.mutation.workspace._COPIED", ("recipes", "tests"))
-    monkeypatch.setattr(line_index, "STORED", tmp_path / "records")
-    monkeypatch.setattr(outcomes, "STORED", tmp_path / "outcomes")
-    return Workspace(0)
+    return sample_workspace(tmp_path, monkeypatch)
 
 
 def test_only_behaviour_is_mutated_and_each_mutant_names_the_lines_that_reach_it():
@@ -179,7 +117,7 @@ def test_own_tests_of_every_area_exist_and_are_used_by_default():
 
 
 def test_every_module_has_own_tests_that_are_used_by_default():
-    files = [file for path in TEST_PATHS for file in line_index._test_files(ROOT, path)]
+    files = line_index.files_below(ROOT, TEST_PATHS)
     for prefixes in set(map(own_tests, product_modules(ROOT))):
         assert any(file.startswith(prefixes) for file in files), prefixes
 
@@ -283,18 +221,16 @@ def test_stored_outcome_holds_until_its_inputs_change(workspace, edited, is_kill
 
 @pytest.mark.processes
 def test_changes_include_commits_edits_and_new_files_but_not_moves_or_deletions(tmp_path):
-    def commit(files: dict[str, str]) -> str:
-        write(tmp_path, files)
-        git(tmp_path, "add", ".")
-        git(tmp_path, "-c", "user.name=Test", "-c", "user.email=test@example.com", "commit", "-qm", "Change")
-        return git(tmp_path, "rev-parse", "HEAD")
-
-    git(tmp_path, "init", "-q")
-    base = commit({GATE: "a\nb\nc\nd\n", "recipes/old.py": SOURCE, "recipes/cut.py": "x\ny\n", "tests/test_old.py": ""})
-    other_branch = commit({GATE: "A\nb\nc\nd\n"})
+    base = commit(
+        tmp_path, {GATE: "a\nb\nc\nd\n", "recipes/old.py": SOURCE, "recipes/cut.py": "x\ny\n", "tests/test_old.py": ""}
+    )
+    other_branch = commit(tmp_path, {GATE: "A\nb\nc\nd\n"})
     git(tmp_path, "checkout", "-q", base)
     (tmp_path / "recipes/old.py").rename(tmp_path / "recipes/moved.py")
-    commit({GATE: "a\nB\nB\nc\nd\n", "recipes/cut.py": "x\n", "recipes/windows.py": "w\n", "tests/test_b.py": "b"})
+    commit(
+        tmp_path,
+        {GATE: "a\nB\nB\nc\nd\n", "recipes/cut.py": "x\n", "recipes/windows.py": "w\n", "tests/test_b.py": "b"},
+    )
     write(tmp_path, {GATE: "a\nB\nB\nc\nD\n", "kvserver/new.py": "m\nn", "tests/test_new.py": ""})
     assert changed_lines(tmp_path, base) == {GATE: {2, 3, 5}, "kvserver/new.py": {1, 2}}
     assert changed_lines(tmp_path, other_branch) == changed_lines(tmp_path, base)
@@ -318,6 +254,28 @@ def test_sample_depends_only_on_its_seed(monkeypatch):
     monkeypatch.setattr("tests.campaigns.mutation.__main__.MODULES", {MODULE: AREAS["locks"]})
     samples = [select(["locks"], 5, seed) for seed in (1, 1, 2)]
     assert samples[0] == samples[1] != samples[2]
+
+
+@pytest.mark.processes
+def test_each_commit_and_each_uncommitted_test_draws_another_sample(tmp_path, monkeypatch):
+    def sample() -> tuple[str, ...]:
+        return tuple(mutant.name for mutant in select(["locks"], 5, seed_of(tmp_path)))
+
+    monkeypatch.setattr("tests.campaigns.mutation.__main__.MODULES", {MODULE: AREAS["locks"]})
+    commit(tmp_path, GATE_TESTS)
+    first = sample()
+    # Judging a survivor as equivalent must not replace the sample.
+    write(tmp_path, {"tests/equivalent.toml": "# judged"})
+    assert sample() == first
+    commit(tmp_path, {})
+    second = sample()
+    write(tmp_path, {"tests/recipes/test_survivor.py": "def test_survivor(): pass"})
+    assert len({first, second, sample()}) == 3
+
+
+def test_release_does_not_choose_the_seed():
+    (step,) = (step for step in STEPS if "tests.campaigns.mutation" in step.command)
+    assert "--seed" not in step.command
 
 
 def test_tests_that_reach_a_mutant_are_chosen_nearest_and_quickest_first_within_the_time():

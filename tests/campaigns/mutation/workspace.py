@@ -42,6 +42,12 @@ def write_atomically(path: Path, text: str) -> None:
     partial.replace(path)
 
 
+def contents_hash(root: Path, *files: str | Path) -> str:
+    """Return a hash of the contents of some files. A missing file counts as empty."""
+    paths = (root / file for file in files)
+    return hashlib.sha256(b"\0".join(path.read_bytes() for path in paths if path.exists())).hexdigest()
+
+
 class Workspace:
     """The copy with a number. Each parallel job has its own."""
 
@@ -53,11 +59,6 @@ class Workspace:
                 shutil.rmtree(self.root / name)
             shutil.copytree(ROOT / name, self.root / name, ignore=shutil.ignore_patterns("__pycache__", "_build"))
         shutil.copy2(ROOT / "pyproject.toml", self.root)
-
-    def fingerprint(self, *files: str | Path) -> str:
-        """Return a hash of the contents of some files. A missing file counts as empty."""
-        paths = (self.root / file for file in files)
-        return hashlib.sha256(b"\0".join(path.read_bytes() for path in paths if path.exists())).hexdigest()
 
     @contextmanager
     def replaced(self, module: str, source: str) -> Iterator[None]:

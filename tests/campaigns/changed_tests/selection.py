@@ -1,0 +1,100 @@
+"""Chooses the tests for a change, and notes where the index cannot answer."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import cache
+from itertools import compress
+from pathlib import Path, PurePosixPath
+
+from tests.campaigns.changed_tests.differences import Differences
+from tests.campaigns.mutation.areas import PACKAGES, product_modules
+from tests.campaigns.mutation.changes import changed_files
+from tests.campaigns.mutation.line_index import distance, marks_of, read_layout, read_record
+from tests.campaigns.mutation.probes import Probes
+from tests.campaigns.trust.fingerprint import git
+
+
+@dataclass
+class Selection:
+    """The tests for a change.
+
+    Attributes:
+        tests: The node ids to run in each file. A file's own name stands for all its tests.
+        distances: For each of those files, 0 if it was edited or is named after a changed module, 1 if it tests that
+            module's package, and otherwise 2.
+        stale: The test files whose records are missing, or describe code that has changed in another way since.
+        unmapped: A sentence about each change whose tests the index does not know.
+    """
+
+    tests: dict[str, list[str]] = field(default_factory=dict)
+    distances: dict[str, int] = field(default_factory=dict)
+    stale: list[str] = field(default_factory=list)
+    unmapped: list[str] = field(default_factory=list)
+
+
+def select(root: Path, base: str, indexed_files: list[str]) -> Selection:
+    """Return the tests of the main suite that can notice how a checkout differs from the commit ``base``."""
+    changed = changed_files(root, base)
+    present = set(product_modules(root))
+    old_files = set(git(root, "ls-tree", "-r", "--name-only", base, "--", *PACKAGES).splitlines())
+    deleted = {file for file in old_files if file.endswith(".py") and not (root / file).exists()}
+    modules = [file for file in changed if file in present or file in deleted]
+    differences = Differences()
+    for module in modules:
+        old_source = git(root, "show", f"{base}:{module}") if module in old_files else ""
+        new_source = (root / module).read_text(encoding="utf-8") if module in present else ""
+        differences.add(module, old_source, new_source)
+
+    selection = _look_up(root, differences, indexed_files)
+    for file in selection.tests:
+        selection.distances[file] = min((distance(file, module) for module in modules), default=2)
+    for file in changed:
+        if file.startswith("tests/") and PurePosixPath(file).match("test_*.py"):
+            if (root / file).exists():
+                selection.tests[file] = [file]
+                selection.distances[file] = 0
+        elif file not in modules:
+            selection.unmapped.append(f"{file} is not in the index.")
+    for module in sorted(differences.modules):
+        selection.unmapped.append(f"{module} differs outside its functions. The tests of all its functions will run.")
+    return selection
+
+
+def _look_up(root: Path, differences: Differences, files: list[str]) -> Selection:
+    current = {probe.name for probe in Probes(root).all}
+    names_of = cache(read_layout)
+
+    @cache
+    def masks(layout: str) -> tuple[int, int]:
+        """Return the marks of the probes that the change affects, and of those that neither version has."""
+        names = names_of(layout)
+        is_unknown = (name not in current and name not in differences.probes for name in names)
+        return int.from_bytes(bytes(map(differences.affects, names))), int.from_bytes(bytes(is_unknown))
+
+    selection = Selection()
+    reached_functions = set()
+    for file in files:
+        record = read_record(root, file)
+        if record is None:
+            selection.tests[file] = [file]
+            selection.stale.append(file)
+            continue
+        affected, unknown = masks(record["layout"])
+        reached = 0
+        for node_id, test in record["tests"].items():
+            if test["is_slow"]:
+                continue
+            marks = int.from_bytes(marks_of(test))
+            reached |= marks
+            # A test that failed during the recording may have stopped before it reached the change.
+            if marks & affected or not test["passed"]:
+                selection.tests.setdefault(file, []).append(node_id)
+        if reached & unknown:
+            selection.stale.append(file)
+        names = names_of(record["layout"])
+        reached_names = compress(names, (reached & affected).to_bytes(len(names)))
+        reached_functions.update(name.partition(" ")[0] for name in reached_names)
+    for function in sorted(differences.functions - reached_functions):
+        selection.unmapped.append(f"No recorded test executes the change in {function}.")
+    return selection
