@@ -179,7 +179,4 @@ def test_released_project_loses_no_order_and_logs_no_warning_in_an_upgrade_and_a
         until(lambda: shop.points() == points, lambda: f"the points are {shop.points()} instead of {points}")
         until(lambda: shop.receipts() == {order["id"] for order in shop.orders}, "a job was lost")
 
-    *others, rolled_back = shop.logs
-    assert [line for log in others for line in warnings_in(log)] == []
-    # The relay of 0.15.0 takes the rows that its successor has kept for stuck ones.
-    assert [line for line in warnings_in(rolled_back) if "rows with seq < 0 were relayed" not in line] == []
+    assert [line for log in shop.logs for line in warnings_in(log)] == []
