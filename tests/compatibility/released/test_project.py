@@ -29,7 +29,7 @@ from tests.support.waiting import SECONDS_MAX, until
 pytestmark = [pytest.mark.release, pytest.mark.processes, pytest.mark.slow]
 
 KINDS = ("pricing", "web", "worker")
-"""The order of the upgrade. The worker comes last, because the old web process would report the rows that it keeps."""
+"""The order of the upgrade."""
 
 
 class Shop:

@@ -16,7 +16,7 @@ from tests.support.waiting import SECONDS_MAX, eventually
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes, pytest.mark.slow]
 
 
-async def test_previous_kvctl_does_not_take_busy_or_idle_consumers_for_outdated_ones() -> None:
+async def test_previous_kvctl_pauses_a_queue_with_busy_and_idle_consumers() -> None:
     environment = {**os.environ, "PYTHONPATH": str(checkout(LATEST))}
     with EmbeddedNode() as node:
         command = [*KVCTL, "--endpoints", node.endpoint, "--command-timeout=60s", "queue", "pause", "mail"]

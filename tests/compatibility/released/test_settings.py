@@ -132,10 +132,11 @@ def test_status_joins_the_layers_of_an_old_process_and_forgets_it_after_a_kill()
             return [row["state"] for row in json.loads(kvctl(node.endpoint, "config", "status", key, "-w", "json")[0])]
 
         ConfigStore(client, "c").publish({})
-        ConfigStore(client, "common").publish({"price": "high"})
+        ConfigStore(client, "common").publish({})
         with subprocess.Popen([sys.executable, "-P", "-c", program, node.endpoint], env=old) as process:
             try:
                 until(lambda: client.range("common@readers/processes/", prefix=True))
+                client.put("common", {"price": "high"})
                 until(ConfigStore(client, "common").refusals)
                 until(lambda: states("c") == ["rejected"])
             finally:
