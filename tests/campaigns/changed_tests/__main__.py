@@ -6,6 +6,7 @@ import argparse
 import json
 import subprocess
 import sys
+from collections import ChainMap
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -41,7 +42,7 @@ def run(root: Path, selection: Selection) -> int:
     """
     with TemporaryDirectory() as directory:
         chosen = Path(directory, "chosen.json")
-        chosen.write_text(json.dumps([node_id for node_ids in selection.tests.values() for node_id in node_ids]))
+        chosen.write_text(json.dumps(dict(ChainMap(*selection.tests.values()))))
         options = ["-q", "-x", "--suite=main", "-p", "tests.campaigns.changed_tests.plugin", f"--chosen={chosen}"]
         for distance in sorted(set(selection.distances.values())):
             files = [file for file in selection.tests if selection.distances[file] == distance]

@@ -7,11 +7,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.campaigns.mutation.selector import hang_seconds
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--chosen", type=Path, help="a JSON list of node ids, and of files whose tests all run")
+    parser.addoption("--chosen", type=Path, help="a JSON file with the usual duration of each test; see Selection")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    chosen = set(json.loads(config.getoption("chosen").read_text()))
+    chosen = json.loads(config.getoption("chosen").read_text())
     items[:] = [item for item in items if item.nodeid in chosen or item.nodeid.partition("::")[0] in chosen]
+    # Many tests fail by waiting for a minute. The recorded duration shows much sooner that a test hangs.
+    for item in items:
+        if (seconds := chosen.get(item.nodeid)) is not None:
+            item.add_marker(pytest.mark.timeout(hang_seconds(seconds)), append=False)

@@ -20,14 +20,15 @@ class Selection:
     """The tests for a change.
 
     Attributes:
-        tests: The node ids to run in each file. A file's own name stands for all its tests.
+        tests: The node ids to run in each file, with their recorded seconds if they passed. A file's own name stands
+            for all its tests.
         distances: For each of those files, 0 if it was edited or is named after a changed module, 1 if it tests that
             module's package, and otherwise 2.
         stale: The test files whose records are missing, or describe code that has changed in another way since.
         unmapped: A sentence about each change whose tests the index does not know.
     """
 
-    tests: dict[str, list[str]] = field(default_factory=dict)
+    tests: dict[str, dict[str, float | None]] = field(default_factory=dict)
     distances: dict[str, int] = field(default_factory=dict)
     stale: list[str] = field(default_factory=list)
     unmapped: list[str] = field(default_factory=list)
@@ -52,7 +53,7 @@ def select(root: Path, base: str, indexed_files: list[str]) -> Selection:
     for file in changed:
         if file.startswith("tests/") and PurePosixPath(file).match("test_*.py"):
             if (root / file).exists():
-                selection.tests[file] = [file]
+                selection.tests[file] = {file: None}
                 selection.distances[file] = 0
         elif file not in modules:
             selection.unmapped.append(f"{file} is not in the index.")
@@ -77,7 +78,7 @@ def _look_up(root: Path, differences: Differences, files: list[str]) -> Selectio
     for file in files:
         record = read_record(root, file)
         if record is None:
-            selection.tests[file] = [file]
+            selection.tests[file] = {file: None}
             selection.stale.append(file)
             continue
         affected, unknown = masks(record["layout"])
@@ -89,7 +90,7 @@ def _look_up(root: Path, differences: Differences, files: list[str]) -> Selectio
             reached |= marks
             # A test that failed during the recording may have stopped before it reached the change.
             if marks & affected or not test["passed"]:
-                selection.tests.setdefault(file, []).append(node_id)
+                selection.tests.setdefault(file, {})[node_id] = test["seconds"] if test["passed"] else None
         if reached & unknown:
             selection.stale.append(file)
         names = names_of(record["layout"])

@@ -74,6 +74,10 @@ def test_new_import_for_an_edited_function_does_not_select_the_whole_module():
     assert (differences.functions, differences.modules) == ({f"{GATE}:Gate.close"}, set())
 
 
+def node_ids(selection):
+    return {file: list(tests) for file, tests in selection.tests.items()}
+
+
 class Checkout:
     """A committed checkout whose tests all pass."""
 
@@ -107,12 +111,23 @@ def test_planted_bug_fails_whether_the_index_was_recorded_before_or_after_it(che
     if not is_recorded_first:
         checkout.record()
     selection = checkout.select()
-    assert (selection.tests, selection.stale, selection.unmapped) == ({DIVIDE: [f"{DIVIDE}::test_zero"]}, [], [])
+    assert (node_ids(selection), selection.stale, selection.unmapped) == ({DIVIDE: [f"{DIVIDE}::test_zero"]}, [], [])
     assert run(checkout.root, selection) == pytest.ExitCode.TESTS_FAILED
     assert "1 failed in" in capfd.readouterr().out
 
+
+@pytest.mark.processes
+def test_only_the_chosen_tests_run_and_one_that_hangs_fails(checkout, capfd):
+    checkout.record()
     checkout.edit("return 0", "return 1 - 1")
     assert run(checkout.root, checkout.select()) == 0
+    assert "1 passed in" in capfd.readouterr().out
+
+    checkout.edit("return 0", "import signal; signal.pause()")
+    selector = checkout.root / "tests/campaigns/mutation/selector.py"
+    selector.write_text(selector.read_text().replace("HANG_SECONDS_MIN = 15", "HANG_SECONDS_MIN = 0.1"))
+    assert run(checkout.root, checkout.select()) == pytest.ExitCode.TESTS_FAILED
+    assert "Failed: Timeout" in capfd.readouterr().out
 
 
 @pytest.mark.processes
@@ -126,10 +141,10 @@ def test_file_that_could_not_be_imported_during_the_recording_runs(checkout):
 def test_child_process_counts_and_a_comment_does_not(checkout):
     checkout.record()
     checkout.edit("number > 0", "number >= 0")
-    assert checkout.select().tests == {SIGN: [f"{SIGN}::test_killed_child"]}
+    assert node_ids(checkout.select()) == {SIGN: [f"{SIGN}::test_killed_child"]}
     checkout.edit('inverse."""', 'reciprocal."""\n    # A comment.')
     selection = checkout.select()
-    assert (selection.tests, selection.stale, selection.unmapped) == ({}, [], [])
+    assert (node_ids(selection), selection.stale, selection.unmapped) == ({}, [], [])
 
 
 @pytest.mark.processes
@@ -138,7 +153,7 @@ def test_changes_that_the_index_cannot_map_are_named(checkout, capsys):
     checkout.edit("return -1", "return -2")
     write(checkout.root, {"recipes/page.html": "", "recipes/limits.py": "LIMIT = 1", "tests/docs/test_new.py": ""})
     selection = checkout.select()
-    assert selection.tests == {"tests/docs/test_new.py": ["tests/docs/test_new.py"]}
+    assert node_ids(selection) == {"tests/docs/test_new.py": ["tests/docs/test_new.py"]}
     print_selection(selection)
     assert capsys.readouterr().out.splitlines()[1:4] == [
         f"Not mapped: No recorded test executes the change in {GATE}:sign.",
@@ -156,11 +171,11 @@ def test_index_is_stale_after_other_commits_until_it_is_refreshed(checkout, caps
     selection = checkout.select()
     print_selection(selection)
     assert "The index is stale for 2 test files" in capsys.readouterr().out
-    assert (len(selection.tests[DIVIDE]), selection.tests[SIGN]) == (3, [SIGN])
+    assert (len(selection.tests[DIVIDE]), node_ids(selection)[SIGN]) == (3, [SIGN])
 
     checkout.record()
     selection = checkout.select()
-    assert (selection.tests, selection.stale) == ({DIVIDE: [f"{DIVIDE}::test_zero"]}, [])
+    assert (node_ids(selection), selection.stale) == ({DIVIDE: [f"{DIVIDE}::test_zero"]}, [])
 
 
 @pytest.mark.processes

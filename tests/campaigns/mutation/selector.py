@@ -13,7 +13,11 @@ import pytest
 
 HANG_SECONDS_MIN = 15
 HANG_FACTOR = 6
-"""A test hangs if it takes the minimum, plus this many times as long as it did on the unchanged code."""
+
+
+def hang_seconds(usual_seconds: float) -> float:
+    """Return the time after which a test counts as hanging, given its duration on the unchanged code."""
+    return HANG_SECONDS_MIN + HANG_FACTOR * usual_seconds
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -36,7 +40,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     collected = {item.nodeid: item for item in items}
     items[:] = [collected[node_id] for node_id in durations if node_id in collected]
     for item in items:
-        timeout = HANG_SECONDS_MIN + HANG_FACTOR * durations[item.nodeid]
+        timeout = hang_seconds(durations[item.nodeid])
         item.add_marker(pytest.mark.timeout(timeout, method="thread"), append=False)
 
 
