@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import subprocess
 import sys
 from collections import ChainMap
 from pathlib import Path
@@ -16,7 +15,7 @@ from tests.campaigns.changed_tests.selection import Selection, select
 from tests.campaigns.mutation import line_index
 from tests.campaigns.mutation.areas import ROOT, TEST_PATHS
 from tests.campaigns.mutation.changes import merge_base
-from tests.campaigns.mutation.workspace import Workspace, exclusive
+from tests.campaigns.mutation.workspace import Workspace, exclusive, run_pytest
 
 WORKERS_MAX = 4
 """As in ``make test``."""
@@ -43,12 +42,12 @@ def run(root: Path, selection: Selection) -> int:
     with TemporaryDirectory() as directory:
         chosen = Path(directory, "chosen.json")
         chosen.write_text(json.dumps(dict(ChainMap(*selection.tests.values()))))
-        options = ["-q", "-x", "--suite=main", "-p", "tests.campaigns.changed_tests.plugin", f"--chosen={chosen}"]
+        options = ["-x", "--suite=main", "-p", "tests.campaigns.changed_tests.plugin", f"--chosen={chosen}"]
         for distance in sorted(set(selection.distances.values())):
             files = [file for file in selection.tests if selection.distances[file] == distance]
             workers = min(len(files), WORKERS_MAX)
             parallel = [f"-n{workers}", "--dist=loadfile", "--no-loadscope-reorder"] if workers > 1 else []
-            status = subprocess.call([sys.executable, "-m", "pytest", *options, *parallel, *files], cwd=root)
+            status = run_pytest(root, [*options, *parallel, *files])
             if status not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
                 return status
     return 0

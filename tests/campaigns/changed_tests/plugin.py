@@ -7,7 +7,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.mutation.selector import hang_seconds
+from tests.campaigns.mutation.selector import exit_with, hang_seconds
+
+
+class FirstFailure:
+    """Exits at the first failure. With ``-x`` alone, pytest would wait for its teardown and for the other workers."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.failed:
+            exit_with(self._config, report)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(FirstFailure(config))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

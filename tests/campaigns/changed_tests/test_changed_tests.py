@@ -113,7 +113,7 @@ def test_planted_bug_fails_whether_the_index_was_recorded_before_or_after_it(che
     selection = checkout.select()
     assert (node_ids(selection), selection.stale, selection.unmapped) == ({DIVIDE: [f"{DIVIDE}::test_zero"]}, [], [])
     assert run(checkout.root, selection) == pytest.ExitCode.TESTS_FAILED
-    assert "1 failed in" in capfd.readouterr().out
+    assert f"FAILED {DIVIDE}::test_zero" in capfd.readouterr().out
 
 
 @pytest.mark.processes
@@ -127,7 +127,7 @@ def test_only_the_chosen_tests_run_and_one_that_hangs_fails(checkout, capfd):
     selector = checkout.root / "tests/campaigns/mutation/selector.py"
     selector.write_text(selector.read_text().replace("HANG_SECONDS_MIN = 15", "HANG_SECONDS_MIN = 0.1"))
     assert run(checkout.root, checkout.select()) == pytest.ExitCode.TESTS_FAILED
-    assert "Failed: Timeout" in capfd.readouterr().out
+    assert "Timeout" in capfd.readouterr().out
 
 
 @pytest.mark.processes

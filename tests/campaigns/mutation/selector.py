@@ -31,7 +31,7 @@ def pytest_make_collect_report(collector: pytest.Collector):
     if report.failed:
         durations = json.loads(collector.config.getoption("trial").read_text())
         _note_current(collector.config, next(node_id for node_id in durations if node_id.startswith(report.nodeid)))
-        _exit(collector.config, report)
+        exit_with(collector.config, report)
     return report
 
 
@@ -52,7 +52,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_runtest_makereport(item: pytest.Item):
     report = yield
     if report.failed:
-        _exit(item.config, report)
+        exit_with(item.config, report)
     return report
 
 
@@ -60,7 +60,8 @@ def _note_current(config: pytest.Config, node_id: str) -> None:
     config.getoption("trial").with_suffix(".current").write_text(node_id)
 
 
-def _exit(config: pytest.Config, report: pytest.TestReport | pytest.CollectReport) -> None:
-    config.get_terminal_writer().line(report.longreprtext)
+def exit_with(config: pytest.Config, report: pytest.TestReport | pytest.CollectReport) -> None:
+    """Print a failure, and end the process without teardown."""
+    config.get_terminal_writer().line(f"\n{report.longreprtext}\nFAILED {report.nodeid}")
     config.get_terminal_writer().flush()
     os._exit(pytest.ExitCode.TESTS_FAILED)

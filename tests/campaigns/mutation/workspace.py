@@ -8,10 +8,11 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import IO
 
 from tests import CACHE
 from tests.campaigns.mutation.areas import ROOT
@@ -78,26 +79,31 @@ class Workspace:
         log: Path | None = None,
         variables: Mapping[str, str] | None = None,
     ) -> int:
-        """Run pytest, kill all that it has left running, and return its exit code.
-
-        Raises:
-            subprocess.TimeoutExpired: It had to be killed.
-        """
-        supervisor = [sys.executable, "-m", "tests.campaigns.trust.supervisor"]
-        command = [*supervisor, sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
+        """Call :func:`run_pytest` in this workspace, with a temporary directory of its own and a log file."""
         with TemporaryDirectory() as scratch, (log or self.log).open("wb") as output:
             # Make the directory writable for all users, because database servers run as another user.
             os.chmod(scratch, 0o1777)
             environment = os.environ | {"PYTHONPATH": str(self.root), "TMPDIR": scratch, "TESTS_ETCD": "3.5.1"}
             environment.update(variables or {})
-            # Leaving this block closes the supervisor's standard input, which makes it kill all of its child processes.
-            with subprocess.Popen(
-                command,
-                cwd=self.root,
-                env=environment,
-                stdin=subprocess.PIPE,
-                stdout=output,
-                stderr=output,
-                process_group=0,
-            ) as process:
-                return process.wait(timeout)
+            return run_pytest(self.root, arguments, timeout, environment, output)
+
+
+def run_pytest(
+    root: Path,
+    arguments: Sequence[str],
+    timeout: float | None = None,
+    environment: Mapping[str, str] | None = None,
+    output: IO[bytes] | None = None,
+) -> int:
+    """Run pytest, kill all that it has left running, and return its exit code.
+
+    Raises:
+        subprocess.TimeoutExpired: It had to be killed.
+    """
+    supervisor = [sys.executable, "-m", "tests.campaigns.trust.supervisor"]
+    command = [*supervisor, sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
+    # Leaving this block closes the supervisor's standard input, which makes it kill all of its child processes.
+    with subprocess.Popen(
+        command, cwd=root, env=environment, stdin=subprocess.PIPE, stdout=output, stderr=output, process_group=0
+    ) as process:
+        return process.wait(timeout)
