@@ -30,7 +30,9 @@ def print_selection(selection: Selection) -> None:
             f"The index is stale for {len(selection.stale)} test files, such as {selection.stale[0]}. Those without a "
             "record run in full, but tests in the others may be missed. To update it, add REFRESH=1."
         )
-    print(f"The change reaches tests in {len(selection.tests)} files.", flush=True)
+    print(
+        f"The change reaches tests in {len(selection.tests)} files. Slow tests and the manual's do not run.", flush=True
+    )
 
 
 def run(root: Path, selection: Selection) -> int:

@@ -19,7 +19,7 @@ class Differences:
     Attributes:
         functions: The names of the functions that were added, edited or deleted.
         probes: For each probe in either version of those functions, whether the difference begins there.
-        modules: The modules that differ outside their functions, for example in a constant.
+        modules: The modules that differ in a way that can affect all their functions, for example in a constant.
     """
 
     functions: set[str] = field(default_factory=set)
@@ -39,7 +39,11 @@ class Differences:
         for name in changed:
             self._add_probes(name, old.get(name), new.get(name))
             self._add_probes(name, new.get(name), old.get(name))
-        if not changed or _outline(old_tree) != _outline(new_tree):
+        # A new method may override an inherited one, so that unchanged code calls it.
+        has_new_method = any("." in name.partition(":")[2] for name in new.keys() - old.keys())
+        old_imports, new_imports = _imports(old_tree), _imports(new_tree)
+        has_rebound_import = any(new_imports.get(name, origin) != origin for name, origin in old_imports.items())
+        if not changed or has_new_method or has_rebound_import or _outline(old_tree) != _outline(new_tree):
             self.modules.add(module)
 
     def affects(self, probe: str) -> bool:
@@ -92,6 +96,16 @@ def _first_differences(node: ast.AST, other: ast.AST) -> Iterator[ast.AST]:
             yield from _first_differences(statement, counterpart)
     for clause, counterpart in zip(_clauses(node), _clauses(other), strict=True):
         yield from _first_differences(clause, counterpart)
+
+
+def _imports(tree: ast.Module) -> dict[str, tuple[str | None, str]]:
+    """Return the origin of each imported name."""
+    statements = (node for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom))
+    return {
+        alias.asname or alias.name: (getattr(statement, "module", None), alias.name)
+        for statement in statements
+        for alias in statement.names
+    }
 
 
 def _outline(node: ast.AST) -> list[str]:

@@ -52,14 +52,21 @@ def select(root: Path, base: str, indexed_files: list[str]) -> Selection:
         selection.distances[file] = min((distance(file, module) for module in modules), default=2)
     for file in changed:
         if file.startswith("tests/") and PurePosixPath(file).match("test_*.py"):
-            if (root / file).exists():
-                selection.tests[file] = {file: None}
-                selection.distances[file] = 0
+            for user in _users_of(root, file, indexed_files):
+                selection.tests[user] = {user: None}
+                selection.distances[user] = 0
         elif file not in modules:
             selection.unmapped.append(f"{file} is not in the index.")
     for module in sorted(differences.modules):
-        selection.unmapped.append(f"{module} differs outside its functions. The tests of all its functions will run.")
+        selection.unmapped.append(f"{module} differs outside its existing functions. Only its functions' tests run.")
     return selection
+
+
+def _users_of(root: Path, test_file: str, candidates: list[str]) -> list[str]:
+    """Return an edited test file, unless it was deleted, and the test files that import from it."""
+    statement = f"from {test_file.removesuffix('.py').replace('/', '.')} import"
+    importers = [file for file in candidates if statement in (root / file).read_text(encoding="utf-8")]
+    return [test_file, *importers] if (root / test_file).exists() else importers
 
 
 def _look_up(root: Path, differences: Differences, files: list[str]) -> Selection:

@@ -53,7 +53,7 @@ OPEN = {6, 7, 8, 9, 10, 11, 12}
         ("OSError", "ValueError", {9}),
         ("fourth()", "other()", {12}),
         ("size=1", "size=2", OPEN),
-        ("def close", "def shut", {14}),
+        ("def close", "def shut", {*OPEN, 14}),
         ("LIMIT = 1", "LIMIT = 2", {*OPEN, 14}),
         ("class Gate", "@final\nclass Gate", {*OPEN, 14}),
         ("import os", "import posix as os", {*OPEN, 14}),
@@ -72,6 +72,12 @@ def test_new_import_for_an_edited_function_does_not_select_the_whole_module():
     differences = Differences()
     differences.add(GATE, SOURCE, "import sys\n" + SOURCE.replace("fifth", "sys.exit"))
     assert (differences.functions, differences.modules) == ({f"{GATE}:Gate.close"}, set())
+
+
+def test_import_from_another_place_selects_the_whole_module_beside_an_edited_function():
+    differences = Differences()
+    differences.add(GATE, SOURCE, SOURCE.replace("import os", "import posix as os").replace("fifth", "other"))
+    assert differences.modules == {GATE}
 
 
 def node_ids(selection):
@@ -158,7 +164,7 @@ def test_changes_that_the_index_cannot_map_are_named(checkout, capsys):
     assert capsys.readouterr().out.splitlines()[1:4] == [
         f"Not mapped: No recorded test executes the change in {GATE}:sign.",
         "Not mapped: recipes/page.html is not in the index.",
-        "Not mapped: recipes/limits.py differs outside its functions. The tests of all its functions will run.",
+        "Not mapped: recipes/limits.py differs outside its existing functions. Only its functions' tests run.",
     ]
 
 
@@ -176,6 +182,14 @@ def test_index_is_stale_after_other_commits_until_it_is_refreshed(checkout, caps
     checkout.record()
     selection = checkout.select()
     assert (node_ids(selection), selection.stale) == ({DIVIDE: [f"{DIVIDE}::test_zero"]}, [])
+
+
+@pytest.mark.processes
+def test_edited_test_file_runs_with_those_that_import_from_it(checkout):
+    checkout.base = commit(checkout.root, {SIGN: "from tests.recipes.test_divide import divide\n" + GATE_TESTS[SIGN]})
+    checkout.record()
+    write(checkout.root, {DIVIDE: GATE_TESTS[DIVIDE]})
+    assert node_ids(checkout.select()) == {DIVIDE: [DIVIDE], SIGN: [SIGN]}
 
 
 @pytest.mark.processes
