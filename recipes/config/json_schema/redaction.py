@@ -4,14 +4,14 @@ Whatever shows a document calls :meth:`Redactor.render`. In a configuration with
 it hides:
 
 - the password of each URL;
-- the secret fields, and YAML values that an alias or a merge key connects to them;
+- the secret fields, YAML values that an alias or a merge key connects to them, and mappings that have one as a key;
 - fields that the schema lacks and that are named like a secret: typos, wrong indentation, unused YAML anchors;
 - values that contain a secret of the same document, such as a URL with the password;
 - comments and overridden duplicates, because the document is serialized again;
 - all of a document that cannot be parsed.
 
 A copy of a secret is recognised only if the secret has at least six characters. A field stays redacted after the model
-stops declaring it as secret.
+stops declaring it as secret, and after a change has replaced its YAML alias with a copy.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ from recipes.config.documents.document import (
     HIDDEN_CHANGED,
     DocumentFormat,
     Path,
+    has_field,
+    is_inside,
     read_document,
     redact,
     secrets_below,
@@ -94,11 +96,21 @@ class Redactor:
         """
         if not self and not _has_url_password(document, format):
             return document
-        secrets = self._secrets_in(document, format)
+        secrets = self.with_paths(self.detached(before or "", document, format))._secrets_in(document, format)
         if secrets is None:
             return NOT_SHOWN
         old = None if before is None else self._secrets_in(before, format)
         return write_document(secrets.shown(None if old is None else old.plain), format)
+
+    def detached(self, before: str, document: str, format: DocumentFormat | None) -> list[Path]:
+        """Return the fields that a YAML alias connected to a secret in ``before``, and no longer does."""
+        # A version that cannot be parsed is not shown, and has no aliases to lose.
+        with suppress(ValueError):
+            if self and format == "yaml" and "*" in before:
+                _, plain = (read_document(one, format) for one in (before, document))
+                old, new = (_secret_nodes(one, tuple(self.paths)) for one in (before, document))
+                return sorted(path for path in old - new if path and has_field(plain, path))
+        return []
 
     def scrub(self, messages: Sequence[str], document: str, format: DocumentFormat) -> list[str]:
         """Return messages about a document without its secrets, which an application's validator may quote.
@@ -151,10 +163,10 @@ class Redactor:
         paths = (*self.paths, *self._misplaced(plain, names))
         places = set(_placeholders(redact(plain, paths)))
         if format == "yaml" and "*" in document:
-            places.update(_placeholders(_hide_in_yaml(document, paths)))
+            places.update(_secret_nodes(document, paths))
         texts = set()
         for path, value in walk(plain):
-            if _is_inside(path, places) and type(value) is not bool and isinstance(value, str | int | float):
+            if is_inside(path, places) and type(value) is not bool and isinstance(value, str | int | float):
                 texts.add(str(value))
             joined = re.fullmatch(r"(.+?)[:=](.+)", path[-1]) if path else None
             # If the space after the colon is missing, YAML reads {pin:12} as one name, which then contains the secret.
@@ -170,7 +182,7 @@ class Redactor:
         """Yield the fields that are named like a secret, in the parts of a document that the schema lacks."""
         unknown = set(unknown_fields(plain, self.schema))
         for path, _ in walk(plain) if unknown else ():
-            if _is_inside(path, unknown):
+            if is_inside(path, unknown):
                 name = path[-1].casefold()
                 is_similar = difflib.get_close_matches(name, names, 1, TYPO_SIMILARITY_MIN)
                 if is_similar or any(secret in name for secret in names):
@@ -287,12 +299,8 @@ def _placeholders(redacted: Json) -> Iterator[Path]:
     return (path for path, value in walk(redacted) if value == HIDDEN)
 
 
-def _is_inside(path: Path, groups: set[Path]) -> bool:
-    return any(path[:end] in groups for end in range(len(path) + 1))
-
-
-def _hide_in_yaml(document: str, paths: tuple[Path, ...]) -> Json:
-    """Return a YAML document with its secrets replaced at their source, and so wherever an alias repeats them."""
+def _secret_nodes(document: str, paths: tuple[Path, ...]) -> set[Path]:
+    """Return where a YAML document has its secrets, or an alias of one. For a key, that is the mapping around it."""
 
     def visit(node: yaml.Node, secrets: tuple[Path, ...]) -> None:
         if isinstance(node, yaml.MappingNode):
@@ -311,9 +319,10 @@ def _hide_in_yaml(document: str, paths: tuple[Path, ...]) -> Json:
 
     root = yaml.compose(document, Loader)
     if root is None:
-        return None
+        return set()
     visit(root, paths)
-    return to_plain(Loader("").construct_document(root))
+    hidden = to_plain(Loader("").construct_document(root))
+    return {*_placeholders(hidden), *(path[:-1] for path, _ in walk(hidden) if path[-1:] == (HIDDEN,))}
 
 
 def _restored(edited: Json, shown: Json, stored: Json, path: Path) -> Json:

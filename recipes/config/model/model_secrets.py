@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, cast
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 from pydantic.fields import FieldInfo
 
-from recipes.config.documents.document import Path, secrets_by_name
+from recipes.config.documents.document import Path, secrets_below
 from recipes.config.documents.model_tree import SCALARS, declared_fields, parts_of
 from recipes.config.json_schema.redaction import without_secrets
 from recipes.config.model.schema_generator import is_settings
@@ -150,7 +150,6 @@ def _children(node: Leaf) -> list[Leaf] | None:
     fields = declared_fields(value)
     given = value.model_fields_set if isinstance(value, BaseModel) else ()
     has_sources = is_settings(type(value))
-    secrets_of = secrets_by_name(node.secrets)
     children = []
     for name, part in parts.items():
         key = fields[name].key if name in fields else name
@@ -160,7 +159,7 @@ def _children(node: Leaf) -> list[Leaf] | None:
         is_set = name in given if fields else node.is_set
         is_in_settings = is_set if has_sources else node.is_in_settings
         path = (*node.path, str(key))
-        children.append(Leaf(part, path, secrets_of(key), node.holder, is_set, is_in_settings))
+        children.append(Leaf(part, path, secrets_below(node.secrets, key), node.holder, is_set, is_in_settings))
     return children
 
 

@@ -46,6 +46,7 @@ from recipes.config.model.presets import (
     disputed_flags,
     is_preset_by_argument,
     lost_presets,
+    omitted_presets,
     presets_of,
     shared_default,
     without_flag_defaults,
@@ -118,6 +119,16 @@ class SchemaEditor:
                 plain = with_field(plain, path, None)
         self._check_result(stored, plain, paths)
         return plain
+
+    def check_replacement(self, plain: Json, stored: Json) -> None:
+        """Refuse a whole document that resets one of the program's values, as :meth:`set` refuses such an edit."""
+        documents = (self._as_read(stored), self._merged(self._as_read(plain) or {}), self.inherited)
+        omitted = omitted_presets(self.schema, *map(FieldType.of(self.schema).with_main_names, documents))
+        if names := ", ".join(map(".".join, omitted)):
+            raise ValueError(
+                f"the value that the program gives {names} is not stored yet, and would be lost: add {names} to the "
+                "document, or pass --unchecked to kvctl (check=False in Python)"
+            )
 
     def _merged(self, stored: Json) -> Json:
         return merge([one for one in (self.inherited, stored) if one is not None], self.schema)

@@ -14,6 +14,7 @@ import pytest
 
 from recipes import Client, ConfigStore, Flag, HotConfig
 from recipes.ctl.cli import main
+from tests.recipes.config.commands import store_schemas
 from tests.recipes.conftest import not_through_proxy
 from tests.recipes.ctl.console.form_client import FormClient
 from tests.support.waiting import SECONDS_MAX, eventually
@@ -99,6 +100,22 @@ async def store_schema(kv: Client, key: str, model: type[pydantic.BaseModel] = S
 
     async with HotConfig(kv, key, model=model, default=model()):
         await eventually(is_replaced)
+
+
+@pytest.mark.parametrize("percent", ["", "10"])
+async def test_console_refuses_a_first_document_without_the_values_of_the_program(
+    kv: Client, ann: FormClient, namespace: str, percent: str
+) -> None:
+    await store_schemas(kv, "app", PlainSettings(db=PlainDatabase(host="prod-db")), None)
+    await ann.get(f"/configurations/publish?{urlencode({'key': namespace + 'app'})}")
+    await ann.press("Preview changes", document="{}", percent=percent)
+    assert "the value that the program gives db is not stored yet" in ann.text
+
+    # The write checks again, because a process may have stored its schema since the preview.
+    await ann.press("Preview changes", document='{"db": {"host": "prod-db"}}')
+    await ann.send(ann.buttons()[0][1], step="publish", document="{}")
+    assert "the value that the program gives db is not stored yet" in ann.text
+    assert await ConfigStore(kv, "app").history() == []
 
 
 @pytest.mark.parametrize(("key", "tree"), [*((key, "") for key in DOCUMENTS), ("app", "yes")])
