@@ -33,21 +33,18 @@ class Rotation(Generic[Model]):
         self._loader = loader
         self._files = loader.binding.files
         self._polled: Stamp | None = None
-        self._settled = Reading(None, {})
         # These are the paths of all secret files that have been seen so far.
         self._paths: frozenset[str] = frozenset()
         self.rejection = ""
+        # Accept whatever the files have, since there is nothing earlier to keep.
+        reading = self._files.read()
+        self._settle(reading)
+        self._files.accepted = None if reading.unreadable else reading.contents
 
     @property
     def is_due(self) -> bool:
         """Whether to call :meth:`apply`. Rejected files are tried again, because another document may suit them."""
         return self._settled.contents != self._files.accepted or bool(self._settled.unreadable or self.rejection)
-
-    def start(self) -> None:
-        """Accept whatever the files have, since there is nothing earlier to keep."""
-        reading = self._files.read()
-        self._settle(reading)
-        self._files.accepted = None if reading.unreadable else reading.contents
 
     def poll(self) -> bool:
         """Check the files, and return whether a change has settled."""
@@ -67,11 +64,12 @@ class Rotation(Generic[Model]):
         """
         reading = self._settled
         accepted = self._files.accepted or {}
-        reasons = [f"the files of {kind.__name__} cannot be read or parsed" for kind in reading.unreadable]
+        files = (f"file of {name}" if name else f"files of {kind.__name__}" for kind, name in reading.unreadable)
+        reasons = [f"the {one} cannot be read or parsed" for one in files]
         changed = [
             field
             for field in {**accepted, **reading.contents}
-            if field.kind not in reading.unreadable and accepted.get(field, ...) != reading.contents.get(field, ...)
+            if reading.is_readable(field) and accepted.get(field, ...) != reading.contents.get(field, ...)
         ]
         lost = [one for one in changed if self._is_lost((one.name,), accepted.get(one), reading.contents.get(one, ""))]
         pending = [field for field in changed if field not in lost]

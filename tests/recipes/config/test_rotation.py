@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Annotated, Any
 
 import pydantic_settings
 import pytest
-from pydantic import AliasChoices, BaseModel, Field, SecretStr, model_validator
-from pydantic_settings import BaseSettings
+from pydantic import AliasChoices, BaseModel, Field, SecretStr, create_model, model_validator
+from pydantic_settings import BaseSettings, SecretsSettingsSource
 
 from recipes import Client, HotConfig
 from recipes.config.reading import rotation
@@ -99,7 +100,7 @@ async def test_bad_file_keeps_its_secret_and_does_not_hold_up_a_kill_switch(
     assert not any(b"s3cret" in item.value for item in await kv.range("", prefix=True))
 
 
-@pytest.mark.parametrize("accident", ["missing", "empty", "invalid"])
+@pytest.mark.parametrize("accident", ACCIDENTS)
 async def test_bad_file_does_not_hold_up_another_file(kv: Client, model: Any, folder: Path, accident: str) -> None:
     async with HotConfig(kv, "c", model=model, default=model()) as settings:
         ACCIDENTS[accident](folder / "api_key")
@@ -241,3 +242,89 @@ async def test_bad_file_of_any_nested_class_does_not_hold_up_a_kill_switch(
             assert (now.payments, problems_of(kv)) == (kept.payments, NOT_APPLIED)
         await settings.update(is_open=False)
     assert (await kv.get("c")).json() == {"is_open": False}
+
+
+def with_own_source(folder: Path, order: str) -> Any:
+    class Settings(BaseSettings):
+        refunds: bool = True
+        api_key: SecretStr
+        token: SecretStr | None = None
+        peers: list[SecretStr] = Field([], alias="Allowed")
+
+        @classmethod
+        def settings_customise_sources(cls, settings_cls: Any, init_settings: Any, **_: Any) -> Any:
+            sources = {"init": init_settings, "files": SecretsSettingsSource(settings_cls, secrets_dir=folder)}
+            return tuple(sources[name] for name in order.split())
+
+    return Settings
+
+
+@pytest.mark.parametrize("accident", ["missing", "empty", "unreadable"])
+@pytest.mark.parametrize(("order", "is_stored"), [("init files", False), ("init files", True), ("files init", True)])
+async def test_files_of_a_source_that_the_class_builds_rotate_and_keep_their_secrets(
+    kv: Client, folder: Path, accident: str, order: str, is_stored: bool
+) -> None:
+    model = with_own_source(folder, order)
+    if is_stored:
+        await kv.put("c", {})
+    async with HotConfig(kv, "c", model=model, default=None if is_stored else model()) as settings:
+        (folder / "api_key").write_text("second-s3cret")
+        await wait_for_secret(settings, "api_key", "second-s3cret")
+
+        ACCIDENTS[accident](folder / "api_key")
+        (folder / "token").write_text("second-token")
+        await wait_for_secret(settings, "token", "second-token")
+        await settings.update(refunds=False)
+        await settings.wait_for(lambda now: not now.refunds, timeout=SECONDS_MAX)
+        assert (type(settings.current), settings.current.api_key) == (model, SecretStr("second-s3cret"))
+        assert problems_of(kv) == NOT_APPLIED
+    assert (await kv.get("c")).json() == {"refunds": False}
+
+
+@pytest.mark.parametrize("order", ["", "init files", "files"], ids=["secrets_dir", "own source", "no init_settings"])
+async def test_malformed_file_is_named_and_holds_up_no_other(kv: Client, folder: Path, order: str) -> None:
+    class Standard(BaseSettings, secrets_dir=folder):
+        token: SecretStr
+        peers: list[SecretStr] = Field([], alias="Allowed")
+
+    (folder / "allowed").write_text('["first-peer"]')
+    inner = with_own_source(folder, order) if order else Standard
+    model = create_model("Outer", size=(int, 1), keys=(inner, Field(default_factory=inner)))
+    await kv.put("c", {"size": 2})
+    async with HotConfig(kv, "c", model=model) as settings:
+        (folder / "allowed").write_text("[first-peer, second-peer]")
+        error = await settings.wait_refused(timeout=SECONDS_MAX)
+        assert error.reason == "the file of peers cannot be read or parsed"
+        (folder / "token").write_text("second-token")
+        now = await settings.wait_for(lambda now: now.keys.token == SecretStr("second-token"), timeout=SECONDS_MAX)
+        assert (now.size, now.keys.peers, settings.refused) == (2, [SecretStr("first-peer")], 1)
+
+
+def replace_with_a_file(folder: Path) -> None:
+    folder.rename(folder.with_name("moved"))
+    folder.touch()
+
+
+async def test_source_that_fails_as_a_whole_keeps_all_its_secrets(kv: Client, model: Any, folder: Path) -> None:
+    async with HotConfig(kv, "c", model=model, default=model()) as settings:
+        replace_with_a_file(folder)
+        await eventually(lambda: "the files of Settings cannot be read or parsed" in str(settings.last_error))
+        assert settings.last_error.reason == "the files of Settings cannot be read or parsed"
+        assert settings.current.token == SecretStr("first-token")
+
+
+async def test_secret_of_the_same_length_rotates_where_ctime_is_the_time_of_creation(
+    kv: Client, model: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def stat_as_on_windows(path: Any, **options: Any) -> os.stat_result:
+        found = stat(path, **options)
+        return os.stat_result(found, {"st_mtime_ns": found.st_mtime_ns, "st_ctime_ns": 0})
+
+    stat = os.stat
+    os.utime(folder / "token", (1, 1))
+    monkeypatch.setattr(
+        "recipes.config.model.secret_files.os", SimpleNamespace(**vars(os) | {"stat": stat_as_on_windows})
+    )
+    async with HotConfig(kv, "c", model=model, default=model()) as settings:
+        (folder / "token").write_text("other-token")
+        await wait_for_secret(settings, "token", "other-token")
