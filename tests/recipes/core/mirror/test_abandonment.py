@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import platform
 import socket
 import subprocess
 import sys
@@ -248,3 +249,49 @@ def test_logging_filter_may_read_the_view_that_warns(
         kv.close()
         monkeypatch.setattr(caplog.handler, "filters", [reads_settings])
         assert (settings.current, causes(caplog)) == (Settings(), [ENDED])
+
+
+@needs_fork
+@pytest.mark.processes
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="calls fork() of the C library")
+def test_first_reads_in_a_uwsgi_worker_are_current_for_each_view_and_thread(endpoint: str, namespace: str) -> None:
+    command = [sys.executable, "-c", UWSGI, endpoint, namespace]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=2 * SECONDS_MAX, check=False)
+    assert done.stdout == "[2, 2, 2, 1]\n", done.stderr
+
+
+UWSGI = """
+import ctypes, os, sys, time, types
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+master = os.getpid()
+sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda: int(os.getpid() != master))
+from recipes._core.mirror import abandonment
+from recipes.sync import Cache, Client, HotConfig
+
+abandonment.CATCH_UP_SECONDS_MAX = 60
+
+@dataclass
+class Settings:
+    size: int = 1
+
+    def __post_init__(self):
+        time.sleep(0.2 * (os.getpid() != master))
+
+kv = Client(sys.argv[1], namespace=sys.argv[2], timeout=60)
+first, second = (HotConfig(kv, key, model=Settings, default=Settings()).open() for key in "ab")
+cache = Cache(kv, "app").open()
+request, send = os.pipe()
+if not (worker := ctypes.PyDLL(None).fork()):
+    os.read(request, 1)
+    # Something other than a view notices the fork, and the views have begun to resume when they are read.
+    kv.get("other")
+    reads = [lambda: first.current.size, lambda: first.current.size, lambda: second.current.size, lambda: len(cache)]
+    print(list(ThreadPoolExecutor(4).map(lambda read: read(), reads)), flush=True)
+    os._exit(0)
+for key in ("a", "b", "app/x"):
+    kv.put(key, {"size": 2})
+os.write(send, b".")
+os.waitpid(worker, 0)
+"""
