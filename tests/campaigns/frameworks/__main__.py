@@ -14,7 +14,7 @@ import traceback
 from functools import partial
 from pathlib import Path
 
-from tests.campaigns.frameworks import servers, web
+from tests.campaigns.frameworks import outage, servers, web
 from tests.campaigns.frameworks.beat import beat
 from tests.campaigns.frameworks.django_commands import django
 from tests.campaigns.frameworks.harness import running_harness
@@ -30,6 +30,11 @@ SCENARIOS = {
     "django": django,
     "tornado-deploy": rolling_deploy,
     **{f"sigterm/{name}": partial(servers.terminate, server=each) for name, each in servers.SERVERS.items()},
+    **{
+        f"outage/{name}": partial(outage.start, way=each)
+        for name, each in outage.WAYS.items()
+        if name != "uwsgi" or shutil.which("uwsgi")
+    },
     **{f"reload/{name}": partial(servers.reload, server=each) for name, each in servers.RELOADERS.items()},
     **{
         f"no-lifespan/{name}": partial(servers.skip_lifespan, server=each)

@@ -233,10 +233,11 @@ class _Site:
     def has_exited(self) -> bool:
         """Return whether the server and every process that ran a task are gone."""
         pids = {entry.pid for entry in self._stage.entries("began")}
-        return self.program.poll() is not None and not any(map(_exists, pids))
+        return self.program.poll() is not None and not any(map(exists, pids))
 
 
-def _exists(pid: int) -> bool:
+def exists(pid: int) -> bool:
+    """Return whether a process exists."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

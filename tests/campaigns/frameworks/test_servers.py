@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
 
-from tests.campaigns.frameworks import servers
+from tests.campaigns.frameworks import outage, servers
 from tests.campaigns.frameworks.harness import running_harness
+from tests.docs.guides.reader import sections
+from tests.docs.pages import REFERENCE
 from tests.support.platforms import needs_signals
 
 for package in ("fastapi", "flask", "gunicorn", "uvicorn"):
@@ -28,6 +31,18 @@ def test_web_server_reload_lets_the_running_background_task_finish_and_stops_the
 ) -> None:
     with running_harness(tmp_path) as harness:
         servers.reload(harness, servers.RELOADERS[name])
+
+
+@pytest.mark.parametrize("name", ["gunicorn", "gunicorn-uvicorn", "tornado", "script"])
+def test_start_during_an_outage_waits_or_fails_as_the_manual_says(tmp_path: Path, name: str) -> None:
+    with running_harness(tmp_path) as harness:
+        outage.start(harness, outage.WAYS[name])
+
+
+def test_manual_has_the_same_table_of_starts_during_an_outage() -> None:
+    text = sections(REFERENCE / "config.md")["config#starting-during-an-outage"]
+    _, _, *rows = re.findall(r"(?m)^\| ?(.*?) ?\| ?(.*?) ?\|$", text)
+    assert set(rows) == {way.row for way in outage.WAYS.values()}
 
 
 def test_web_app_whose_lifespan_hook_never_runs_warns_once_that_its_service_is_not_started(tmp_path: Path) -> None:

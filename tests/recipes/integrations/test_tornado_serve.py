@@ -330,6 +330,26 @@ def test_port_in_use_is_a_clear_error() -> None:
     gc.collect()
 
 
+@needs_linux("another socket can take a port that is only bound")
+def test_port_that_is_taken_before_the_start_is_a_clear_error_and_opens_no_resource() -> None:
+    port = free_port()
+    svc = Service("shop", endpoints=f"127.0.0.1:{free_port()}")
+    opened = []
+
+    @svc.resource
+    async def database() -> Any:
+        opened.append(True)
+        yield
+
+    def make_app() -> Application:
+        stack.enter_context(socket.create_server(("127.0.0.1", port)))
+        return Application()
+
+    with ExitStack() as stack, pytest.raises(OSError, match=f"cannot listen on port {port} .* choose another port"):
+        serve(svc, make_app, port=port, address="127.0.0.1")
+    assert opened == []
+
+
 @pytest.mark.parametrize(
     ("arguments", "error", "message"),
     [

@@ -1,0 +1,124 @@
+"""A server's worker waits for its settings. ``tests/campaigns/frameworks/outage.py`` runs the real servers."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import types
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from recipes import ClientError, Service, sync
+from recipes.service.process import application_server, starting_worker
+from recipes.service.shutdown import Coordinator
+from tests.support.processes import free_port
+from tests.support.waiting import eventually
+
+WAITS = "service shop waits for its settings"
+
+
+@dataclass
+class Settings:
+    size: int = 1
+
+
+def module_with(monkeypatch: pytest.MonkeyPatch, name: str, kind: str, **attributes: object) -> Any:
+    """Return an object of a server's module, whose ``run`` calls a function with that module on the stack."""
+    module = types.ModuleType(name)
+    exec(f"class {kind}:\n    def run(self, function): return function()", vars(module))
+    monkeypatch.setitem(sys.modules, name, module)
+    server = getattr(module, kind)()
+    vars(server).update(attributes)
+    return server
+
+
+@pytest.fixture
+def gunicorn(monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.setattr(starting_worker, "HEARTBEAT_SECONDS", 0.01)
+    beats: list[None] = []
+    options = {"booted": False, "beats": beats, "notify": lambda: beats.append(None)}
+    return module_with(monkeypatch, "gunicorn.workers.base", "Worker", **options)
+
+
+@pytest.fixture
+def service(monkeypatch: pytest.MonkeyPatch) -> Callable[[Any], Any]:
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "50ms")
+
+    def create(kind: Any) -> Any:
+        svc = kind("shop", endpoints=f"127.0.0.1:{free_port()}")
+        svc.config("c", Settings, default=Settings())
+        return svc
+
+    return create
+
+
+def test_waiting_worker_reports_to_gunicorn_and_its_own_stop_ends_only_the_wait(
+    gunicorn: Any, service: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        svc = service(Service)
+        starting = asyncio.create_task(svc.start())
+        await eventually(lambda: WAITS in caplog.text and len(gunicorn.beats) > 1)
+        await svc.stop()
+        await starting
+
+    gunicorn.run(lambda: asyncio.run(main()))
+
+
+def test_start_during_a_request_fails(gunicorn: Any, service: Any) -> None:
+    gunicorn.booted = True
+    with pytest.raises(ClientError):
+        gunicorn.run(service(sync.Service).start)
+
+
+def test_asgi_worker_of_gunicorn_exits_before_its_lifespan_times_out(
+    gunicorn: Any, service: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gunicorn.booted = True
+    asgi = module_with(monkeypatch, "gunicorn.workers.gasgi", "ASGIWorker")
+    monkeypatch.setattr(starting_worker, "GUNICORN_LIFESPAN_SECONDS", 0.1)
+    with pytest.raises(SystemExit) as caught:
+        gunicorn.run(lambda: asgi.run(lambda: asyncio.run(service(Service).start())))
+    assert not caught.value.code
+
+
+def test_blocking_start_in_a_lifespan_ends_the_loop_at_a_signal(
+    gunicorn: Any, service: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lifespan() -> None:
+        with pytest.raises(SystemExit):
+            service(sync.Service).start()
+        await asyncio.sleep(0)
+        raise AssertionError("the server has noticed a failed start")
+
+    async def end_the_wait(*_: object) -> None: ...
+
+    monkeypatch.setattr(starting_worker.StartingWorker, "keep_alive", end_the_wait)
+    monkeypatch.setattr(Coordinator, "is_signalled", True)
+    with pytest.raises(SystemExit):
+        gunicorn.run(lambda: asyncio.run(lifespan()))
+
+
+@pytest.mark.parametrize(
+    ("server", "is_child", "is_started", "waits"),
+    [
+        ("uvicorn", True, False, True),
+        ("uvicorn", True, True, False),
+        ("uvicorn", False, False, False),
+        ("granian", True, False, True),
+        ("hypercorn", True, False, False),
+        ("celery", True, False, False),
+    ],
+)
+def test_only_a_worker_that_does_not_serve_yet_waits(
+    monkeypatch: pytest.MonkeyPatch, server: str, is_child: bool, is_started: bool, waits: bool
+) -> None:
+    monkeypatch.setattr(application_server, "is_worker_process", lambda: is_child)
+    # An application may import a server that does not run it, as Quart imports hypercorn.
+    for name in ("uvicorn", "granian", "hypercorn"):
+        monkeypatch.setitem(sys.modules, name, types.ModuleType(name))
+    caller = module_with(monkeypatch, f"{server}.server", "Server", started=is_started)
+    assert caller.run(application_server.is_starting_worker) is waits
