@@ -123,8 +123,8 @@ class SchemaEditor:
     def check_replacement(self, plain: Json, stored: Json) -> None:
         """Refuse a whole document that resets one of the program's values, as :meth:`set` refuses such an edit."""
         documents = (self._as_read(stored), self._merged(self._as_read(plain) or {}), self.inherited)
-        omitted = omitted_presets(self.schema, *map(FieldType.of(self.schema).with_main_names, documents))
-        if names := ", ".join(map(".".join, omitted)):
+        old, new, inherited = map(FieldType.of(self.schema).with_main_names, documents)
+        if names := ", ".join(map(".".join, omitted_presets(self.schema, old, new, inherited))):
             raise ValueError(
                 f"the value that the program gives {names} is not stored yet, and would be lost: add {names} to the "
                 "document, or pass --unchecked to kvctl (check=False in Python)"
