@@ -115,6 +115,12 @@ async def test_text_under_its_own_name_is_stored_on_purpose(kv: Client) -> None:
     assert await stored(kv) == {"db": {"password": "db-s3cret"}, "token": "token-s3cret"}
 
 
+async def test_update_that_names_every_field_stores_a_chosen_text_that_the_environment_has_too(kv: Client) -> None:
+    async with HotConfig(kv, "c", model=Shop, default=Shop()) as settings:
+        await settings.update(size=2, token="token-s3cret", headers={}, db={"port": 1})
+    assert (await stored(kv))["token"] == "token-s3cret"
+
+
 async def test_store_refuses_a_dump_with_the_text_of_a_secret_file(kv: Client, tmp_path: Path) -> None:
     class Keys(BaseSettings, secrets_dir=tmp_path):
         api_key: str

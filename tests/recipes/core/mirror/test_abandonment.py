@@ -257,7 +257,7 @@ def test_logging_filter_may_read_the_view_that_warns(
 def test_first_reads_in_a_uwsgi_worker_are_current_for_each_view_and_thread(endpoint: str, namespace: str) -> None:
     command = [sys.executable, "-c", UWSGI, endpoint, namespace]
     done = subprocess.run(command, capture_output=True, text=True, timeout=2 * SECONDS_MAX, check=False)
-    assert done.stdout == "[2, 2, 2, 1]\n", done.stderr
+    assert done.stdout == "[2, 2, 2, 1]\n0.0\n", done.stderr
 
 
 UWSGI = """
@@ -288,7 +288,9 @@ if not (worker := ctypes.PyDLL(None).fork()):
     # Something other than a view notices the fork, and the views have begun to resume when they are read.
     kv.get("other")
     reads = [lambda: first.current.size, lambda: first.current.size, lambda: second.current.size, lambda: len(cache)]
-    print(list(ThreadPoolExecutor(4).map(lambda read: read(), reads)), flush=True)
+    print(list(ThreadPoolExecutor(4).map(lambda read: read(), reads)))
+    # Later reads take the fast path again.
+    print(first._inner._mirror._catch_up_deadline, flush=True)
     os._exit(0)
 for key in ("a", "b", "app/x"):
     kv.put(key, {"size": 2})
