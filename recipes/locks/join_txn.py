@@ -23,7 +23,7 @@ from recipes.client.types import RangeResult
 from recipes.locks.countdown import is_crowded
 from recipes.locks.leased_range import compare_leases
 from recipes.locks.uncontended import take_uncontended
-from recipes.locks.wait_rules import UNKNOWN, Blocker, Exclusive, has_data, newest
+from recipes.locks.wait_rules import UNKNOWN, Blocker, Exclusive, newest
 
 _COUNT = Get("any", count_only=True).message(b"")
 _NEWEST = newest(b"any", 0, 1).message(b"")
@@ -135,4 +135,4 @@ def blocker_in(
         return blocker if is_certain else UNKNOWN
     cut = len(namespace)
     before = [RangeResult(read.response_range, cut) for one in responses for read in one.response_txn.responses]
-    return UNKNOWN if has_data(before) else rule.blocker(before, token)
+    return UNKNOWN if rule.has_data(before) else rule.blocker(before, token)

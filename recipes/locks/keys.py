@@ -1,7 +1,8 @@
 """Key layout of locks, elections and semaphores.
 
 They have no root: a contender's key is ``<name>/<lease in hex>-<random>``, for any name. Read-write locks and
-semaphores insert a segment after the name. The permit of a service's lock ends in ``-of-<limit>``.
+semaphores insert a segment after the name. The permit of a service's lock ends in ``-of-<limit>``, and the key of an
+election's candidate in ``-elect``.
 """
 
 from __future__ import annotations
@@ -16,6 +17,9 @@ PERMITS = "permits"
 
 SIZE = "size"
 """The key under a name that stores its agreed number of permits or members."""
+
+CANDIDATE_SUFFIX = "-elect"
+"""Ends the key of a candidate. From this, tools learn that it does not wait for longer names, as a lock does."""
 
 CONTENDER_PATTERN = r"[0-9a-f]{10,16}(?:-[^/]*)?"
 """Matches the last segment of a contender's key. etcd's own locks have no random suffix."""
@@ -44,6 +48,15 @@ def queue_of(key: bytes, lease: int) -> bytes | None:
     """
     name, slash, last = key.rpartition(b"/")
     return name if slash and last.partition(b"-")[0] == b"%x" % lease else None
+
+
+def is_candidate(prefix: bytes, key: bytes, lease: int) -> bool:
+    """Return whether a key under an election's prefix is one of its candidates, and neither data nor a longer name's.
+
+    >>> is_candidate(b"regions/", b"regions/1f2e", 0x1F2E), is_candidate(b"regions/", b"regions/eu/1f2e", 0x1F2E)
+    (True, False)
+    """
+    return bool(lease) and b"/" not in key[len(prefix) :]
 
 
 def mutex_range(prefix: bytes) -> tuple[bytes, bytes]:

@@ -9,6 +9,7 @@ Never ask for ``keys_only`` to learn a key's lease: etcd 3.7 leaves the lease ou
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import timedelta
 from itertools import pairwise
 
@@ -79,12 +80,18 @@ async def leased_keys(client: Client, *prefixes: bytes, timeout: float | timedel
     return [KeyValue(kv, len(client.namespace)) for kv in search.found]
 
 
-async def oldest_leased(client: Client, prefix: bytes, *, timeout: float | timedelta | None = None) -> KeyValue | None:
-    """Return the oldest leased key under a prefix: the lock holder, or the leader."""
+async def oldest_leased(
+    client: Client,
+    prefix: bytes,
+    *,
+    where: Callable[[KeyValue], bool] = lambda _: True,
+    timeout: float | timedelta | None = None,
+) -> KeyValue | None:
+    """Return the oldest leased key under a prefix that satisfies a condition: the lock holder, or the leader."""
     oldest = (await client.range(prefix, prefix=True, sort_by="create", limit=1, timeout=timeout)).first
-    if oldest is None or oldest.lease_id:
+    if oldest is None or (oldest.lease_id and where(oldest)):
         return oldest
-    return next(iter(await leased_keys(client, prefix, timeout=timeout)), None)
+    return next(filter(where, await leased_keys(client, prefix, timeout=timeout)), None)
 
 
 def _probe(txn: rpc_pb2.TxnRequest, start: bytes, end: bytes) -> None:

@@ -7,6 +7,7 @@ semaphores differ only in how they treat a contender's *predecessors*:
   contender conflicts with a mutex or a writer; only writers conflict with a reader.
 - :class:`Standby` is a mutex for candidates and idle consumers, which may wait for the life of their process. It never
   polls.
+- :class:`Candidate` is a standby that ignores the keys of longer names.
 - :class:`Permits` holds when fewer than n keys precede it. Waiters near the front count deletions
   (:mod:`recipes.locks.countdown`). Those further back sleep until a key a few positions ahead changes: a contender that
   had to wait rewrites its key when it acquires.
@@ -29,7 +30,7 @@ from recipes.client.key_ranges import to_text
 from recipes.client.txn import Compare, Get, Put, Value, Version
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import OutcomeUnknownError, SizeConflictError
-from recipes.locks.keys import limit_in
+from recipes.locks.keys import is_candidate, limit_in
 
 Before: TypeAlias = Sequence[RangeResult | list[KeyValue]]
 """The keys found by each read of :meth:`Exclusive.before`."""
@@ -97,6 +98,14 @@ class Exclusive:
         """Return the reads that find predecessors: keys created up to ``revision``, or all keys if it is 0."""
         return [newest(prefix, revision, self.lookback) for prefix in self.prefixes]
 
+    def is_contender(self, item: KeyValue) -> bool:
+        """Return whether a key under the prefixes is a contender. Any other key counts as data."""
+        return bool(item.lease_id)
+
+    def has_data(self, before: Before) -> bool:
+        """Return whether the reads have found a key that is no contender."""
+        return not all(self.is_contender(item) for found in before for item in found)
+
     def blocker(self, before: Before, token: int) -> Blocker | None:
         """Return what to wait for, None when it is the contender's turn.
 
@@ -158,6 +167,13 @@ class Standby(Exclusive):
     def behind(self, count: int) -> Blocker | None:
         self.near_front.set()
         return super().behind(count)
+
+
+class Candidate(Standby):
+    """The rule of an election. Unlike the lock ``a``, the election ``a`` does not wait for the keys of ``a/b``."""
+
+    def is_contender(self, item: KeyValue) -> bool:
+        return is_candidate(self.prefixes[0], item.raw_key, item.lease_id)
 
 
 class SizedRule(Exclusive):
@@ -283,11 +299,6 @@ async def agree_on_size(
 def newest(prefix: bytes, revision: int, limit: int) -> Get:
     """Return a read of the newest keys with their leases, newest first, created up to ``revision`` unless it is 0."""
     return Get(prefix, prefix=True, max_create_revision=revision, sort_by="create", descending=True, limit=limit)
-
-
-def has_data(before: Before) -> bool:
-    """Return whether the reads have found a key without a lease, which is no contender."""
-    return any(not item.lease_id for found in before for item in found)
 
 
 def _created(item: KeyValue) -> int:

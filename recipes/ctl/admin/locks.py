@@ -96,6 +96,7 @@ def _run(invocation: Invocation, what: str, first: str, others: str, value: str)
         found, holding = await _read(client, prefix)
         if what == "election":
             found = [queue for queue in found if _may_be_election(queue, prefix)]
+            holding = {queue.contenders[0].key for queue in found}
         if prefix and not found and what == "election" and invocation.printer().name != "json":
             for hint in await _leader_hints(client, prefix):
                 invocation.eprint(hint)

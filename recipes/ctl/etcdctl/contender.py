@@ -29,7 +29,7 @@ from recipes.errors import ClientError, SessionLostError
 from recipes.locks.contender import Contender
 from recipes.locks.fencing import Held
 from recipes.locks.leased_range import oldest_leased
-from recipes.locks.wait_rules import Exclusive
+from recipes.locks.wait_rules import Candidate, Exclusive
 
 LOST_TEXT = "session expired"
 
@@ -102,13 +102,14 @@ class Acquisition:
         deadline = asyncio.get_running_loop().time() + flags.seconds("timeout") if "timeout" in flags.given else None
         await session.open()
         value = f"{author()}:{os.getpid()}" if self._value is None else self._value
+        rule = Exclusive(name + b"/") if self._what == "lock" else Candidate(name + b"/")
         # etcdctl accepts the empty name, which the recipes reject.
-        contender = Contender(session.client, name or b"/", session, value, Exclusive(name + b"/"))
+        contender = Contender(session.client, name or b"/", session, value, rule)
         # Name the key as etcdctl does, because scripts parse the lease ID from it.
         contender.key = b"%b/%x" % (name, session.lease_id)
         if flags.on("try"):
             if not (was_free := await contender.enter_if_free()):
-                raise await self._not_free(session.client, name)
+                raise await self._not_free(session.client, rule)
         else:
 
             async def limit_wait() -> None:
@@ -123,16 +124,16 @@ class Acquisition:
                 if not limit.expired():
                     raise
                 await session.close()
-                raise await self._not_free(session.client, name) from None
+                raise await self._not_free(session.client, rule) from None
         found = await session.client.rpc.kv.range(rpc_pb2.RangeRequest(key=contender.key), timeout=session.ttl)
         session.check()
         if not found.kvs:
             raise CommandError(EXIT_ERROR, "lock lost on init")
         return Held(contender, session, what=self._what), found, contender.token if was_free else found.header.revision
 
-    async def _not_free(self, client: Client, name: bytes) -> CommandError:
+    async def _not_free(self, client: Client, rule: Exclusive) -> CommandError:
         """Return the error that names the holder."""
-        first = await oldest_leased(client, name + b"/")
+        first = await oldest_leased(client, rule.prefixes[0], where=rule.is_contender)
         holder = "another client" if first is None else first.value.decode(errors="replace") or first.key
         return CommandError(EXIT_NOT_FREE, f"{self._invocation.words[0]} is held by {holder}")
 

@@ -14,6 +14,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.resuming_watches import next_events
 from recipes.ctl.core.transport import CallError, Client
 from recipes.ctl.etcdctl.lock import acquire, owner_of
+from recipes.locks.keys import is_candidate
 from recipes.locks.leased_range import LeaseSearch
 
 
@@ -75,12 +76,12 @@ def _proclamations(
     )
     response = client.call("KV/Range", oldest, rpc_pb2.RangeResponse, timeout)
     header, candidates = response.header, list(response.kvs)
-    # A key without a lease is ordinary data under the election's prefix, so search for the real candidates.
-    if candidates and not candidates[0].lease:
+    # The oldest key may be ordinary data, or belong to a longer name. If so, search for the real candidates.
+    if candidates and not is_candidate(prefix, candidates[0].key, candidates[0].lease):
         search = LeaseSearch(prefix)
         while search.pending:
             search.receive(client.call("KV/Txn", search.request(), rpc_pb2.TxnResponse, timeout))
-        candidates = search.found
+        candidates = [kv for kv in search.found if is_candidate(prefix, kv.key, kv.lease)]
     if candidates:
         leader = candidates[0]
     else:
@@ -106,7 +107,7 @@ def _first_leader(client: Client, prefix: bytes, revision: int) -> tuple[int, kv
     )
     while True:
         for event in next_events(client, request):
-            if event.kv.lease:
+            if is_candidate(prefix, event.kv.key, event.kv.lease):
                 return event.kv.mod_revision, event.kv
             request.start_revision = event.kv.mod_revision + 1
 

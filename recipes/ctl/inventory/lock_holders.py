@@ -10,7 +10,7 @@ from itertools import accumulate
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.ctl.inventory.locks import GETS_MAX, Contender, Queue
-from recipes.locks.keys import PERMITS, READERS, SIZE, WRITERS, limit_in
+from recipes.locks.keys import CANDIDATE_SUFFIX, PERMITS, READERS, SIZE, WRITERS, limit_in
 
 _KINDS = {READERS: "read-write lock", WRITERS: "read-write lock", PERMITS: "semaphore"}
 
@@ -78,7 +78,9 @@ def _holders(queues: Sequence[Queue], sizes: Mapping[str, int]) -> set[str]:
     contenders = [(queue.name, one) for queue in queues for one in queue.contenders]
     for queue_name, contender in sorted(contenders, key=lambda pair: pair[1].token):
         name, side = split_name(queue_name)
-        if side == READERS:
+        if contender.key.endswith(CANDIDATE_SUFFIX):
+            holds = not older[name, side]
+        elif side == READERS:
             holds = not older[name, WRITERS]
         elif side == WRITERS:
             holds = not older[name, WRITERS] and not older[name, READERS]

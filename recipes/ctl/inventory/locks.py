@@ -2,7 +2,7 @@
 
 Each contender has a leased key, ``<name>/<lease hex>`` with an optional unique suffix. The lowest create revision holds
 the lock (:mod:`recipes.locks.contender`). Such keys can be anywhere, and are recognized by containing their own lease
-ID. Locks and elections are indistinguishable in the store.
+ID. The candidates of ``etcdctl elect`` and ``kvctl elect`` are indistinguishable from the contenders for a lock.
 """
 
 from __future__ import annotations

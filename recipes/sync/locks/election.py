@@ -86,7 +86,7 @@ class Election(BlockingProxy):
 
     Args:
         client: The client.
-        name: The election's name, relative to the client's namespace.
+        name: The election's name, relative to the client's namespace. ``regions`` and ``regions/eu`` are independent.
         ttl: Seconds until another candidate takes over if this process dies. Ignored if ``session`` is given.
         session: The session to campaign with. Defaults to a new session for each campaign.
         on_lost: How losing leadership affects the ``with election.lead(...)`` body: ``"cancel"`` or ``"event"``.
@@ -123,7 +123,10 @@ class Election(BlockingProxy):
 
     @property
     def name(self) -> str:
-        """The election's name, relative to the client's namespace."""
+        """The election's name, relative to the client's namespace.
+
+        ``regions`` and ``regions/eu`` are independent.
+        """
         return self._inner.name
 
     def campaign(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> Leadership:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import threading
 from collections.abc import Iterator
@@ -297,6 +298,21 @@ def test_lock_and_elect_ignore_data_keys_under_their_name(server: Server) -> Non
         assert observer.lines(2) == proclaimed
         observer.interrupt()
     assert leader.interrupt().code == 0
+
+
+def test_elect_and_elections_ignore_the_leader_of_a_longer_name(server: Server) -> None:
+    early = server.run("kvctl", "elect", "regions", "-l")
+    longer = server.run("kvctl", "elect", "regions/eu", "eu")
+    longer.lines(2)
+    leader = server.run("kvctl", "elect", "regions", "all")
+    proclaimed = leader.lines(2)
+    for observer in (early, server.run("kvctl", "elect", "regions", "-l")):
+        assert observer.lines(2) == proclaimed
+        observer.interrupt()
+    assert b"regions is held by all" in server.kvctl(["elect", "regions", "late", "--try"]).stderr
+    listed = json.loads(server.kvctl(["elections", "regions", "-w", "json"]).stdout)
+    assert [(one["election"], one["state"]) for one in listed] == [("regions", "leader"), ("regions/eu", "leader")]
+    assert (leader.interrupt().code, longer.interrupt().code) == (0, 0)
 
 
 @pytest.mark.parametrize("output", ["json", "fields"])
