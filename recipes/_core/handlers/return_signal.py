@@ -14,16 +14,14 @@ class ReturnSignal:
 
     Attributes:
         is_set: Whether the handler has returned the item.
-        is_final: Whether it has rejected the item, which is then delivered again only if an operator retries it.
         is_held_back: Whether the handler has returned an earlier message of its batch with the same key. Unless the
             handler acknowledges this message, it is then delivered again too.
     """
 
-    __slots__ = ("_callbacks", "is_final", "is_held_back", "is_set")
+    __slots__ = ("_callbacks", "is_held_back", "is_set")
 
     def __init__(self) -> None:
         self.is_set = False
-        self.is_final = False
         self.is_held_back = False
         self._callbacks: list[Callable[[], None]] = []
 
@@ -31,11 +29,10 @@ class ReturnSignal:
         """Call a function when the signal is set."""
         self._callbacks.append(callback)
 
-    def set(self, *, final: bool) -> None:
+    def set(self) -> None:
         """Set the signal, and call each callback once. Only the first call decides what happens to the item."""
         if self.is_set:
             return
-        self.is_final = final
         self.is_set = True
         while self._callbacks:
             self._callbacks.pop()()
@@ -54,6 +51,10 @@ class Returnable:
         return ReturnSignal()
 
     def _signal_return(self, *, final: bool = False) -> None:
-        """Tell the inbox that the handler has returned the item. After its own ack, that has no effect."""
+        """Tell the inbox that the handler has returned the item. After its own ack, that has no effect.
+
+        Args:
+            final: Whether the item was rejected. A batch then does not hold back the later messages with its key.
+        """
         if not self._is_acknowledged:
-            self._return_signal.set(final=final)
+            self._return_signal.set()

@@ -16,8 +16,10 @@ An in-memory SQLite database ends with its last connection, so its connections a
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from contextvars import Context
+from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Dialect, Engine, Pool, QueuePool
@@ -58,6 +60,21 @@ def borrow_connection(engine: Engine) -> Iterator[Connection]:
             if may_close:
                 connection.invalidate(error)
             raise
+
+
+def query_new_connection(engine: Engine, query: str) -> Sequence[Any]:
+    """Return the row of a query on a connection that is opened for it, with the engine's settings and listeners."""
+
+    def run() -> Sequence[Any]:
+        pool = engine.pool.recreate()
+        try:
+            with Connection(engine, pool.connect()) as connection:
+                return connection.exec_driver_sql(query).one()
+        finally:
+            pool.dispose()
+
+    # A listener may take the tenant from a context variable, which background work does not have.
+    return Context().run(run)
 
 
 def close_opened_connections(engine: Engine) -> None:

@@ -117,5 +117,9 @@ def schema_of(bind: Bind, table: Table) -> str | None:
 
 def location_of(bind: Bind, table: Table) -> str:
     """Return the database and the schema in which an engine or a connection finds a table."""
-    schema = schema_of(bind, table)
+    return location_in(bind, schema_of(bind, table))
+
+
+def location_in(bind: Bind, schema: str | None) -> str:
+    """Return a name for a schema in the database of an engine or a connection."""
     return f"{address_of(bind.engine)} (schema {schema})" if schema else address_of(bind.engine)

@@ -28,7 +28,7 @@ from sqlalchemy import make_url
 
 from recipes.errors import RecipeError
 from recipes.integrations._outbox import kept_rows, ownership
-from recipes.integrations._outbox.tables import DatabaseError, MissingTableError
+from recipes.integrations._outbox.tables import DatabaseError, MissingTableError, Replacement
 from recipes.integrations.django.backend import worker_service
 from recipes.integrations.django.outbox import Inbox, Outbox
 from recipes.integrations.django.outbox._tables import OutboxTables, database_of
@@ -473,6 +473,63 @@ def test_table_without_transactions_is_warned_of(svc, caplog):
         (warning,) = [message for message in caplog.messages if "storage engine MyISAM" in message]
         cursor.execute(warning.split("'")[-2])
         cursor.execute("DELETE FROM kvserver_outbox")
+
+
+def test_new_tables_have_transactions_whatever_the_default_engine():
+    if connections["default"].vendor != "mysql":
+        pytest.skip("only MariaDB has storage engines")
+    call_command("migrate", "kvserver_outbox", "zero", verbosity=0)
+    with connections["default"].cursor() as cursor:
+        cursor.execute("SET default_storage_engine = MyISAM")
+        call_command("migrate", verbosity=0)
+        cursor.execute("SET default_storage_engine = DEFAULT")
+        cursor.execute("SHOW TABLE STATUS LIKE 'kvserver%'")
+        assert [row[1] for row in cursor.fetchall()] == ["InnoDB"] * 3
+
+
+@pytest.mark.parametrize("seqs", [[-5], [-5, 10**6]], ids=["kept", "kept and waiting"])
+def test_new_row_follows_loaded_rows_after_a_sequence_reset(svc, tmp_path, seqs):
+    every_row = django.apps.apps.get_model("kvserver_outbox", "OutboxRow")._base_manager
+    every_row.all().delete()
+    every_row.bulk_create(every_row.model(seq=seq, payload=b"", size=0, created_ms=0) for seq in seqs)
+    call_command("dumpdata", "kvserver_outbox.OutboxRow", "--all", output=tmp_path / "all.json", verbosity=0)
+    call_command("migrate", "kvserver_outbox", "zero", verbosity=0)
+    call_command("migrate", verbosity=0)
+    call_command("loaddata", tmp_path / "all.json", verbosity=0)
+    reset = call_command("sqlsequencereset", "kvserver_outbox", no_color=True, stdout=io.StringIO())
+    if reset:
+        with connections["default"].cursor() as cursor:
+            cursor.execute(reset)
+    row_id = Outbox(svc).publish("orders", "1")
+    assert every_row.get(id=row_id).seq > max(0, *seqs)
+    every_row.all().delete()
+
+
+def test_search_path_to_a_copy_of_the_table_raises(svc):
+    if connections["default"].vendor != "postgresql":
+        pytest.skip("only PostgreSQL has a search_path")
+    outbox = Outbox(svc)
+    with transaction.atomic(), connections["default"].cursor() as cursor:
+        cursor.execute("CREATE SCHEMA acme; SET LOCAL search_path TO acme, public")
+        outbox.publish("orders", "before the tenant has a copy")
+        cursor.execute("CREATE TABLE acme.kvserver_outbox (LIKE public.kvserver_outbox INCLUDING ALL)")
+        with pytest.raises(RecipeError, match=r"table acme\.kvserver_outbox, which .* drop the tenants' copies"):
+            outbox.publish("orders", "refused")
+        assert rows() == 0
+        cursor.execute("SET LOCAL search_path TO public")
+        Outbox(Service("other")).publish("orders", "beside the copy")
+        assert rows() == 2
+        transaction.set_rollback(True)
+
+
+def test_replace_reports_whether_the_rows_were_there(svc):
+    Outbox(svc).publish("orders", "1")
+    tables = OutboxTables("default")
+    (row,) = tables.rows([tables.oldest().seq])
+    change = Replacement([(row.seq, row.id)], [row])
+    assert (tables.replace([change]), tables.rows([row.seq])) == (True, [row])
+    tables.delete(change.old)
+    assert (tables.replace([change]), rows()) == (False, 0)
 
 
 def test_atomic_without_autocommit_is_rolled_back_or_warned_of(svc, caplog):

@@ -40,14 +40,13 @@ def test_message_row_has_the_released_columns(svc):
         "headers": {"tenant": "a"},
         "key": "7",
         "priority": 100,
-        "due_at": 0,
     }
 
 
 def test_job_row_has_the_released_columns(svc):
     row = job_row(svc, svc.task(name="mail", max_items=5)(lambda to: None), ("ada",), {}, "given")
     assert (row.id, row.destination, row.payload) == ("given", "a5a57dff62f0e8b4129d5e26fb0c5f56", b'{"to":"ada"}')
-    assert Envelope.decode(row.envelope) == Envelope("task", "mail", "prod/", {}, priority=100, due_at=0, max_items=5)
+    assert Envelope.decode(row.envelope) == Envelope("task", "mail", "prod/", {}, priority=100, max_items=5)
 
 
 def test_added_fields_are_stored_in_the_field_that_0_8_0_does_not_read_for_their_kind(svc):
@@ -61,18 +60,13 @@ def test_added_fields_are_stored_in_the_field_that_0_8_0_does_not_read_for_their
     ]:
         fields = json.loads(row.envelope)
         assert (fields.pop(spare), fields.pop("headers")) == (added, {})
-        assert set(fields) == {"kind", "name", "namespace", "priority", "due_at"}
+        assert set(fields) == {"kind", "name", "namespace", "priority"}
         assert Envelope.decode(row.envelope).encode() == row.envelope
 
 
 def test_unknown_addition_in_the_spare_field_is_ignored():
     text = '{"kind": "task", "name": "mail", "namespace": "", "headers": {}, "key": {"delay": 5, "colour": "red"}}'
     assert Envelope.decode(text) == Envelope("task", "mail", "", {}, delay=5)
-
-
-def test_job_whose_time_has_passed_is_stored_without_a_due_time(svc):
-    task = svc.task(name="mail")(lambda: None).options(at=datetime(2000, 1, 1, tzinfo=UTC))
-    assert Envelope.decode(job_row(svc, task, (), {}).envelope).due_at == 0
 
 
 def test_only_rows_with_one_topic_and_key_share_a_lane(svc):

@@ -12,7 +12,19 @@ from dataclasses import dataclass
 
 import pytest
 import sqlalchemy
-from sqlalchemy import Column, Delete, ForeignKey, Integer, Table, Update, create_engine, event, literal_column, select
+from sqlalchemy import (
+    Column,
+    Delete,
+    ForeignKey,
+    Integer,
+    Table,
+    Update,
+    create_engine,
+    event,
+    literal_column,
+    make_url,
+    select,
+)
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, mapped_column, registry, relationship, selectinload
@@ -262,6 +274,17 @@ def test_table_without_transactions_is_warned_of_with_the_fix(open_shop, mariadb
     with Session(restarted.engine) as session:
         restarted.outbox.publish(session, "events", "rolled back")
     assert (shop.rows(), len(warnings())) == (2, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dialect", ["mysql", "mariadb"])
+def test_new_tables_have_transactions_whatever_the_default_engine(open_shop, mariadb, warnings, dialect):
+    url = make_url(mariadb.create_database()).set(drivername=f"{dialect}+pymysql")
+    shop = open_shop(create_engine(url, connect_args={"init_command": "SET default_storage_engine = MyISAM"}))
+    with Session(shop.engine) as session:
+        shop.outbox.publish(session, "events", "rolled back")
+        shop.inbox.claim(session, delivery_of(shop))
+    assert (shop.rows(), warnings()) == (0, [])
 
 
 @pytest.mark.parametrize("commits", [False, True])

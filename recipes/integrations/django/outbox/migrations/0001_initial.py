@@ -1,6 +1,20 @@
 """Creates the tables of the outbox and the inbox."""
 
+from typing import Any
+
 from django.db import migrations, models
+
+
+class CreateTransactionalModel(migrations.CreateModel):  # type: ignore[misc]
+    """Uses InnoDB on MariaDB, whose default storage engine may be one without transactions."""
+
+    def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
+        """Create the table."""
+        super().database_forwards(app_label, schema_editor, from_state, to_state)
+        model = to_state.apps.get_model(app_label, self.name)
+        connection = schema_editor.connection
+        if connection.vendor == "mysql" and self.allow_migrate_model(connection.alias, model):
+            schema_editor.execute(f"ALTER TABLE {schema_editor.quote_name(model._meta.db_table)} ENGINE=InnoDB")
 
 
 class Migration(migrations.Migration):  # type: ignore[misc]
@@ -9,7 +23,7 @@ class Migration(migrations.Migration):  # type: ignore[misc]
     initial = True
 
     operations = (
-        migrations.CreateModel(
+        CreateTransactionalModel(
             name="OutboxRow",
             fields=[
                 ("seq", models.BigAutoField(primary_key=True, serialize=False)),
@@ -27,7 +41,7 @@ class Migration(migrations.Migration):  # type: ignore[misc]
                 "indexes": [models.Index(fields=["id"], name="kvserver_outbox_by_id")],
             },
         ),
-        migrations.CreateModel(
+        CreateTransactionalModel(
             name="OutboxId",
             fields=[
                 ("slot", models.IntegerField(primary_key=True, serialize=False)),
@@ -35,7 +49,7 @@ class Migration(migrations.Migration):  # type: ignore[misc]
             ],
             options={"db_table": "kvserver_outbox_id", "default_permissions": ()},
         ),
-        migrations.CreateModel(
+        CreateTransactionalModel(
             name="InboxClaim",
             fields=[
                 ("id", models.CharField(max_length=32, primary_key=True, serialize=False)),

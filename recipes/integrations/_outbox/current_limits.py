@@ -1,0 +1,72 @@
+"""Chooses the limits with which a row's message is published.
+
+A row carries the limits of its writer, because the relay may be a program that declares none. A publish enforces its
+limits, and records them in the store. But if the row has waited, a later release may have raised them since. So such a
+row's limits apply only if they keep everything that the recorded ones keep, and those that the relay's service
+declares.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Any
+
+from kvserver.errors import Code
+from recipes.errors import ClientError
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.retention_policy import RetentionPolicy, implies_default_count
+from recipes.pubsub.txn_writes import TopicLimits
+from recipes.service.base import BaseService
+from recipes.service.internals import declared_limits
+
+FRESH_MS = 2_000
+"""A younger row is from a program that still runs, or has only just stopped. This exceeds the relay's longest poll."""
+
+
+class CurrentLimits:
+    """The limits for the rows of one relay's term."""
+
+    def __init__(self, service: BaseService[Any]) -> None:
+        self._service = service
+        self._first_read_ms: int | None = None
+        self._fresh_after_ms = 0
+        self._recorded: dict[str, TopicLimits | None] = {}
+
+    def note_read(self, now_ms: int) -> None:
+        """Begin a batch, which was read at this time on the database's clock."""
+        self._first_read_ms = self._first_read_ms or now_ms
+        self._fresh_after_ms = max(self._first_read_ms, now_ms - FRESH_MS)
+        self._recorded = {}
+
+    async def of(self, topic: str, written: TopicLimits, created_ms: int) -> TopicLimits:
+        """Return the limits for a row, given those of its writer. Only a row that has waited costs a request."""
+        if created_ms > self._fresh_after_ms:
+            return written
+        if topic not in self._recorded:
+            self._recorded[topic] = await self._read(topic)
+        limits = written
+        for other in (self._recorded[topic], declared_limits(self._service, topic)):
+            if other is not None and not _keeps_as_much(limits, other):
+                limits = other
+        return limits
+
+    async def _read(self, topic: str) -> TopicLimits | None:
+        """Return the limits that a program has declared and recorded, if this process may read them."""
+        try:
+            record = await self._service._runtime.client.get(TopicKeys(topic).policy)
+        except ClientError as error:
+            if error.code != Code.PERMISSION_DENIED:
+                raise
+            return None
+        policy = RetentionPolicy() if record is None else RetentionPolicy.decode(record.value)
+        return TopicLimits(*policy.limits, prefix=policy.prefix) if policy.is_declared else None
+
+
+def _keeps_as_much(limits: TopicLimits, other: TopicLimits) -> bool:
+    return all((own or inf) >= (theirs or inf) for own, theirs in zip(_bounds(limits), _bounds(other), strict=True))
+
+
+def _bounds(limits: TopicLimits) -> tuple[float | None, ...]:
+    """Return the limits, followed by the number of messages beyond which even unhandled ones are deleted."""
+    bounds = limits.keep_messages, limits.keep_bytes, limits.keep_seconds
+    return *bounds, None if implies_default_count(*bounds) else limits.keep_messages

@@ -1,0 +1,77 @@
+"""A row that has waited does not bring back limits that were raised in the meantime."""
+
+from __future__ import annotations
+
+import pytest
+
+from recipes.integrations._outbox import current_limits
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.retention_policy import RetentionPolicy
+from recipes.sync.bridge import run
+
+
+@pytest.fixture
+def release(open_shop, sqlite_url):
+    """Creates a program that declares the given limits, if there are any."""
+
+    def create(**limits):
+        shop = open_shop(sqlite_url)
+        if limits:
+            shop.svc.topic("events", **limits)
+        return shop
+
+    return create
+
+
+def recorded(shop) -> tuple:
+    return RetentionPolicy.decode(shop.svc.client.get(TopicKeys("events").policy).value).limits
+
+
+@pytest.mark.parametrize("is_running", [False, True], ids=["new relay", "running relay"])
+def test_waiting_row_does_not_trim_to_its_earlier_limit(release, is_running):
+    old, new, relay = release(keep_messages=2), release(keep_messages=50), release()
+    transfer = relay.transfer()
+    if is_running:
+        relay.publish_without_wakeup("earlier", topic="other")
+        run(transfer.step())
+        transfer._limits._first_read_ms -= 60_000
+    old.publish_without_wakeup("waiting")
+    if is_running:
+        old.execute("UPDATE recipes_outbox SET created_ms = created_ms - 10000")
+    for value in "1234":
+        new.svc.publish("events", value)
+    run(transfer.step())
+    assert (relay.stored(), recorded(relay)) == ([*"1234", "waiting"], (50, None, None))
+
+
+@pytest.mark.parametrize(
+    ("of_row", "of_store", "of_relay", "expected"),
+    [
+        ({"keep_messages": 50}, {"keep_messages": 2}, {}, (50, None, None)),
+        ({"keep_messages": 2}, {}, {}, (2, None, None)),
+        ({"keep_messages": 2}, {}, {"keep_messages": 50}, (50, None, None)),
+        ({"keep_messages": 2}, {"keep_messages": None}, {"keep_messages": 5}, (None, None, None)),
+        ({"keep_messages": None, "keep_seconds": 60}, {"keep_messages": 5}, {}, (5, None, None)),
+        ({"keep_messages": 100_000}, {"keep_bytes": 10**9}, {}, (100_000, 10**9, None)),
+    ],
+    ids=["raised by the row", "none recorded", "raised by the relay", "unlimited", "incomparable", "default count"],
+)
+def test_limits_of_a_waiting_row_apply_only_if_they_keep_as_much(release, of_row, of_store, of_relay, expected):
+    release(**of_row).publish_without_wakeup("waiting")
+    release(**of_store).svc.publish("events", "direct")
+    relay = release(**of_relay)
+    run(relay.transfer().step())
+    assert recorded(relay) == expected
+
+
+def test_row_of_a_running_program_lowers_the_limits(release, monkeypatch):
+    monkeypatch.setattr(current_limits, "FRESH_MS", 600_000)
+    release(keep_messages=50).svc.publish("events", "direct")
+    writer, relay = release(keep_messages=2), release()
+    transfer = relay.transfer()
+    writer.publish_without_wakeup("waiting")
+    run(transfer.step())
+    assert recorded(relay) == (50, None, None)
+    writer.publish_without_wakeup("fresh")
+    run(transfer.step())
+    assert (relay.stored(), recorded(relay)) == (["waiting", "fresh"], (2, None, None))
