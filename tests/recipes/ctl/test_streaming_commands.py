@@ -311,7 +311,7 @@ def test_elect_and_elections_ignore_the_leader_of_a_longer_name(server: Server) 
         observer.interrupt()
     assert b"regions is held by all" in server.kvctl(["elect", "regions", "late", "--try"]).stderr
     listed = json.loads(server.kvctl(["elections", "regions", "-w", "json"]).stdout)
-    assert [(one["election"], one["state"]) for one in listed] == [("regions", "leader"), ("regions/eu", "leader")]
+    assert [(one["election"], one["state"]) for one in listed] == [("regions", "leads"), ("regions/eu", "leads")]
     assert (leader.interrupt().code, longer.interrupt().code) == (0, 0)
 
 
