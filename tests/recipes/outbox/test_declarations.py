@@ -161,7 +161,8 @@ def test_jobs_with_one_delay_keep_their_order_across_batches(shop, monkeypatch):
 def test_row_of_0_8_0_is_due_at_the_time_in_its_envelope(shop):
     task = shop.svc.task(name="mail")(lambda: None)
     job_id = enqueue(shop, task.options(delay=HOUR))
-    shop.execute("UPDATE recipes_outbox SET envelope = json_remove(envelope, '$.key'), created_ms = 0")
+    released = f"json_set(json_remove(envelope, '$.key'), '$.due_at', {time.time() + HOUR.total_seconds()})"
+    shop.execute(f"UPDATE recipes_outbox SET envelope = {released}, created_ms = 0")
     relay_all(shop)
     assert_due_in(task, job_id, HOUR)
 
