@@ -1,15 +1,14 @@
 """Chooses the limits with which a row's message is published.
 
 A row carries the limits of its writer, because the relay may be a program that declares none. A publish enforces its
-limits, and records them in the store. But if the row has waited, a later release may have raised them since. So such a
-row's limits apply only if they keep everything that the recorded ones keep, and those that the relay's service
-declares.
+limits, and records them in the store. But if the row has waited, a later release may have raised them since. It is
+unknown which limits are the newest, so such a row deletes nothing that its own limits keep, or the recorded ones, or
+those that the relay's service declares.
 """
 
 from __future__ import annotations
 
-from math import inf
-from typing import Any
+from typing import Any, TypeVar
 
 from kvserver.errors import Code
 from recipes.errors import ClientError
@@ -18,6 +17,8 @@ from recipes.pubsub.retention_policy import RetentionPolicy, implies_default_cou
 from recipes.pubsub.txn_writes import TopicLimits
 from recipes.service.base import BaseService
 from recipes.service.internals import declared_limits
+
+Limit = TypeVar("Limit", int, float)
 
 FRESH_MS = 2_000
 """A younger row is from a program that still runs, or has only just stopped. This exceeds the relay's longest poll."""
@@ -46,8 +47,8 @@ class CurrentLimits:
             self._recorded[topic] = await self._read(topic)
         limits = written
         for other in (self._recorded[topic], declared_limits(self._service, topic)):
-            if other is not None and not _keeps_as_much(limits, other):
-                limits = other
+            if other is not None:
+                limits = _widest(limits, other)
         return limits
 
     async def _read(self, topic: str) -> TopicLimits | None:
@@ -62,11 +63,23 @@ class CurrentLimits:
         return TopicLimits(*policy.limits, prefix=policy.prefix) if policy.is_declared else None
 
 
-def _keeps_as_much(limits: TopicLimits, other: TopicLimits) -> bool:
-    return all((own or inf) >= (theirs or inf) for own, theirs in zip(_bounds(limits), _bounds(other), strict=True))
+def _widest(own: TopicLimits, other: TopicLimits) -> TopicLimits:
+    """Return limits that keep every message which either of two keeps."""
+    widest = TopicLimits(
+        _higher(own.keep_messages, other.keep_messages),
+        _higher(own.keep_bytes, other.keep_bytes),
+        _higher(own.keep_seconds, other.keep_seconds),
+        own.prefix,
+    )
+    # The default count deletes no unhandled message, but any declared one does.
+    if (_has_default_count(own) or _has_default_count(other)) and not _has_default_count(widest):
+        widest = widest._replace(keep_messages=None)
+    return other if widest._replace(prefix=other.prefix) == other else widest
 
 
-def _bounds(limits: TopicLimits) -> tuple[float | None, ...]:
-    """Return the limits, followed by the number of messages beyond which even unhandled ones are deleted."""
-    bounds = limits.keep_messages, limits.keep_bytes, limits.keep_seconds
-    return *bounds, None if implies_default_count(*bounds) else limits.keep_messages
+def _higher(first: Limit | None, second: Limit | None) -> Limit | None:
+    return None if first is None or second is None else max(first, second)
+
+
+def _has_default_count(limits: TopicLimits) -> bool:
+    return implies_default_count(limits.keep_messages, limits.keep_bytes, limits.keep_seconds)

@@ -488,18 +488,21 @@ def test_new_tables_have_transactions_whatever_the_default_engine():
 
 
 @pytest.mark.parametrize("seqs", [[-5], [-5, 10**6]], ids=["kept", "kept and waiting"])
-def test_new_row_follows_loaded_rows_after_a_sequence_reset(svc, tmp_path, seqs):
+@pytest.mark.parametrize("command", ["loaddata", "sqlsequencereset"])
+def test_new_row_follows_the_rows_of_a_copied_table(svc, tmp_path, seqs, command):
     every_row = django.apps.apps.get_model("kvserver_outbox", "OutboxRow")._base_manager
     every_row.all().delete()
-    every_row.bulk_create(every_row.model(seq=seq, payload=b"", size=0, created_ms=0) for seq in seqs)
+    copied = every_row.bulk_create(every_row.model(seq=seq, payload=b"", size=0, created_ms=0) for seq in seqs)
     call_command("dumpdata", "kvserver_outbox.OutboxRow", "--all", output=tmp_path / "all.json", verbosity=0)
     call_command("migrate", "kvserver_outbox", "zero", verbosity=0)
     call_command("migrate", verbosity=0)
-    call_command("loaddata", tmp_path / "all.json", verbosity=0)
-    reset = call_command("sqlsequencereset", "kvserver_outbox", no_color=True, stdout=io.StringIO())
-    if reset:
-        with connections["default"].cursor() as cursor:
-            cursor.execute(reset)
+    if command == "loaddata":
+        call_command(command, tmp_path / "all.json", verbosity=0)
+    else:
+        every_row.bulk_create(copied)
+        if reset := call_command(command, "kvserver_outbox", no_color=True, stdout=io.StringIO()):
+            with connections["default"].cursor() as cursor:
+                cursor.execute(reset)
     row_id = Outbox(svc).publish("orders", "1")
     assert every_row.get(id=row_id).seq > max(0, *seqs)
     every_row.all().delete()
@@ -509,17 +512,19 @@ def test_search_path_to_a_copy_of_the_table_raises(svc):
     if connections["default"].vendor != "postgresql":
         pytest.skip("only PostgreSQL has a search_path")
     outbox = Outbox(svc)
-    with transaction.atomic(), connections["default"].cursor() as cursor:
-        cursor.execute("CREATE SCHEMA acme; SET LOCAL search_path TO acme, public")
-        outbox.publish("orders", "before the tenant has a copy")
-        cursor.execute("CREATE TABLE acme.kvserver_outbox (LIKE public.kvserver_outbox INCLUDING ALL)")
-        with pytest.raises(RecipeError, match=r"table acme\.kvserver_outbox, which .* drop the tenants' copies"):
-            outbox.publish("orders", "refused")
-        assert rows() == 0
-        cursor.execute("SET LOCAL search_path TO public")
-        Outbox(Service("other")).publish("orders", "beside the copy")
-        assert rows() == 2
-        transaction.set_rollback(True)
+    with connections["default"].cursor() as cursor:
+        cursor.execute("CREATE SCHEMA acme; SET search_path TO acme, public")
+        try:
+            outbox.publish("orders", "before the tenant has a copy")
+            cursor.execute("CREATE TABLE acme.kvserver_outbox (LIKE public.kvserver_outbox INCLUDING ALL)")
+            with pytest.raises(RecipeError, match=r"table acme\.kvserver_outbox, which .* drop the tenants' copies"):
+                outbox.publish("orders", "refused")
+            assert rows() == 0
+            cursor.execute("SET search_path TO public")
+            outbox.publish("orders", "beside the copy")
+            assert rows() == 2
+        finally:
+            cursor.execute("RESET search_path; DROP SCHEMA acme CASCADE; DELETE FROM kvserver_outbox")
 
 
 def test_replace_reports_whether_the_rows_were_there(svc):

@@ -51,12 +51,13 @@ def test_waiting_row_does_not_trim_to_its_earlier_limit(release, is_running):
         ({"keep_messages": 2}, {}, {}, (2, None, None)),
         ({"keep_messages": 2}, {}, {"keep_messages": 50}, (50, None, None)),
         ({"keep_messages": 2}, {"keep_messages": None}, {"keep_messages": 5}, (None, None, None)),
-        ({"keep_messages": None, "keep_seconds": 60}, {"keep_messages": 5}, {}, (5, None, None)),
-        ({"keep_messages": 100_000}, {"keep_bytes": 10**9}, {}, (100_000, 10**9, None)),
+        ({"keep_messages": 50, "keep_seconds": 60}, {"keep_messages": 5}, {}, (50, None, None)),
+        ({"keep_messages": 100_000}, {"keep_bytes": 10**9}, {}, (None, None, None)),
+        ({"keep_seconds": 60}, {"keep_seconds": 600}, {}, (100_000, None, 600)),
     ],
-    ids=["raised by the row", "none recorded", "raised by the relay", "unlimited", "incomparable", "default count"],
+    ids=["raised by the row", "none recorded", "raised by the relay", "unlimited", "mixed", "default count", "age"],
 )
-def test_limits_of_a_waiting_row_apply_only_if_they_keep_as_much(release, of_row, of_store, of_relay, expected):
+def test_limits_of_a_waiting_row_apply_only_where_they_are_higher(release, of_row, of_store, of_relay, expected):
     release(**of_row).publish_without_wakeup("waiting")
     release(**of_store).svc.publish("events", "direct")
     relay = release(**of_relay)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
-from sqlalchemy import MetaData, create_engine, event
+from sqlalchemy import MetaData, NullPool, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import recipes
 from recipes.errors import RecipeError
+from recipes.integrations._outbox import ownership
 from recipes.integrations.sqlalchemy import AsyncOutbox, Outbox
 from tests.support.databases import async_url
 
@@ -85,8 +88,11 @@ def test_search_path_that_a_listener_sets_for_the_relay_too_is_accepted(open_sho
     assert (rows_in(shop, "public"), rows_in(shop, "acme")) == (0, 1)
 
 
-def test_checked_table_costs_one_statement_even_if_a_trigger_moves_the_row(open_shop, postgresql):
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_insert_is_one_statement_and_runs_once_even_if_a_trigger_moves_the_row(open_shop, postgresql, has_copy):
     shop = open_shop(postgresql.create_database())
+    if has_copy:
+        add_tenant(shop)
     shop.keys()
     with shop.engine.connect() as connection:
         shop.outbox.publish(connection, "events", "1")
@@ -101,6 +107,42 @@ def test_checked_table_costs_one_statement_even_if_a_trigger_moves_the_row(open_
         )
         shop.outbox.publish(connection, "events", "3")
         assert connection.exec_driver_sql("SELECT count(*) FROM recipes_outbox").scalar() == 3
+
+
+@pytest.mark.parametrize("evidence", ["default path", "running relay"])
+def test_check_opens_no_connection_if_the_caller_has_the_answer(open_shop, postgresql, evidence):
+    shop = open_shop(postgresql.create_database())
+    add_tenant(shop)
+    opened = []
+    with shop.engine.begin() as connection:
+        if evidence == "running relay":
+            shop.keys()
+            now = f"CAST(EXTRACT(EPOCH FROM now()) AS bigint) - {ownership._EPOCH_SECONDS}"
+            connection.exec_driver_sql(f"INSERT INTO recipes_outbox_id SELECT {now}, id FROM recipes_outbox_id")
+            connection.exec_driver_sql("SET LOCAL search_path TO public, acme")
+        event.listen(shop.engine, "connect", lambda *_: opened.append(threading.current_thread()))
+        shop.outbox.publish(connection, "events", "1")
+    assert (shop.rows(), threading.current_thread() in opened) == (1, False)
+
+
+def test_copy_is_refused_on_another_engine_and_despite_an_old_record(open_shop, postgresql):
+    url = postgresql.create_database()
+    shop = open_shop(url)
+    add_tenant(shop)
+    shop.execute("INSERT INTO acme.recipes_outbox_id VALUES (1, 'id'), (200000000, 'id')")
+    tenant = create_engine(url, connect_args={"options": "-csearch_path=acme"}, poolclass=NullPool)
+    with tenant.begin() as connection, pytest.raises(RecipeError, match="does not read"):
+        shop.outbox.publish(connection, "events", "refused")
+
+
+def test_tables_that_a_transaction_has_created_are_accepted_until_it_commits(open_shop, postgresql):
+    shop = open_shop(postgresql.create_database())
+    with shop.engine.begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA acme; SET LOCAL search_path TO acme")
+        shop.metadata.create_all(connection)
+        shop.outbox.publish(connection, "events", "as in a test that rolls back")
+    with pytest.raises(RecipeError, match="does not read"):
+        publish_with_path(shop.outbox, shop.engine, "acme")
 
 
 @pytest.mark.asyncio
