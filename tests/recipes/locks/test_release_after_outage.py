@@ -133,3 +133,10 @@ async def test_lost_lock_is_kept_until_the_thread_of_its_holder_returns(kv: Clie
     finally:
         may_return.set()
     await wait_for_names(kv)
+
+
+async def test_revocation_is_not_retried_once_the_store_has_responded(kv: Client) -> None:
+    hub = kv._core.keepalives(own_thread=False)
+    async with Session(kv) as session:
+        # The store accepts the first request, and rejects the second, because the lease is gone.
+        assert [await hub._try_revoke(session.lease_id) for _ in range(2)] == [True, True]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvserver.errors import Code
+from recipes import Client, ClientError, UnavailableError
 from recipes.integrations._outbox import current_limits
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy
@@ -76,3 +78,20 @@ def test_row_of_a_running_program_lowers_the_limits(release, monkeypatch):
     writer.publish_without_wakeup("fresh")
     run(transfer.step())
     assert (relay.stored(), recorded(relay)) == (["waiting", "fresh"], (2, None, None))
+
+
+def test_row_waits_for_the_recorded_limits_unless_the_relay_may_not_read_them(release, monkeypatch):
+    release(keep_messages=2).publish_without_wakeup("waiting")
+    relay = release()
+    transfer = relay.transfer()
+    errors = [ClientError(Code.PERMISSION_DENIED, "permission denied"), UnavailableError(Code.UNAVAILABLE, "down")]
+
+    async def get(*_):
+        raise errors.pop()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "get", get)
+        with pytest.raises(UnavailableError):
+            run(transfer.step())
+        assert run(transfer.step()) == 1
+    assert relay.stored() == ["waiting"]
