@@ -104,10 +104,13 @@ async def registration(scene: Scene) -> AsyncIterator[Registration]:
 async def test_failed_put_of_a_deleted_record_is_retried(
     scene: Scene, registration: Registration, error: Exception
 ) -> None:
-    scene.requests.fail("Txn", error)
+    # A denied write is repeated without its read, for a role that may only write. So that one has to fail too.
+    failures = 2 if getattr(error, "code", None) == Code.PERMISSION_DENIED else 1
+    for _ in range(failures):
+        scene.requests.fail("Txn", error)
     await scene.settle(registration, await scene.delete())
     assert (await scene.record()).json()["address"] == "a:1"
-    assert scene.requests.sent == ["Txn", "Txn"]
+    assert scene.requests.sent == ["Txn"] * (failures + 1)
     assert scene.requests.backoffs == [1]
 
 

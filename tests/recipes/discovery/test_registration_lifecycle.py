@@ -60,7 +60,9 @@ async def test_registration_waits_for_its_record_by_default(client: Client) -> N
 @pytest.mark.parametrize("failing", ["LeaseGrant", "Txn"])
 async def test_failed_open_leaves_no_lease(kv: Client, client: Client, requests: Requests, failing: str) -> None:
     registration = register(client)
-    requests.fail(failing, ClientError(Code.PERMISSION_DENIED, "permission denied"))
+    # A denied write is repeated without its read, for a role that may only write. So that one has to fail too.
+    for _ in range(2):
+        requests.fail(failing, ClientError(Code.PERMISSION_DENIED, "permission denied"))
     with pytest.raises(ClientError, match="permission denied"):
         await registration.open()
     assert registration.state is RegistrationState.CLOSED

@@ -1,0 +1,67 @@
+"""Decides whether a registration may write its record, if several processes use one ID. The newest process wins.
+
+A process that opens or updates its registration *claims* the ID, and replaces any record. When it only restores its
+record, for example after it was frozen for longer than its TTL, it leaves the record of a newer process in place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvserver.errors import Code
+from recipes.client.client import Client
+from recipes.client.txn import Get, ModRevision, Operation
+from recipes.client.types import KeyValue
+from recipes.errors import ClientError
+
+
+class RecordClaim:
+    """One process's claim to the key of a record."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._is_new = True
+        self._written_at = 0
+        self._replaced_lease = 0
+        """The lease of the older process whose record this one has replaced, and may replace again."""
+
+    def renew(self) -> None:
+        """Make the next write replace any record."""
+        self._is_new = True
+
+    async def write(self, key: bytes, lease_id: int, writes: Sequence[Operation]) -> tuple[int, KeyValue | None]:
+        """Apply the writes, unless a newer process has the key. Return the revision, and that process's record."""
+        # The flag is cleared before the write, so that a call of `renew` during the write is not lost.
+        is_new = self._is_new
+        self._is_new = False
+        try:
+            return await self._write(key, lease_id, writes, is_new)
+        except BaseException:
+            self._is_new |= is_new
+            raise
+
+    async def _write(
+        self, key: bytes, lease_id: int, writes: Sequence[Operation], is_new: bool
+    ) -> tuple[int, KeyValue | None]:
+        # This condition holds if the key is missing, or is as this process left it. It also holds for an older record
+        # that a restore of the store has brought back.
+        when = [] if is_new else [ModRevision(key) < self._written_at + 1]
+        while True:
+            try:
+                result = await self._client.txn(when=when, then=[Get(key), *writes], otherwise=[Get(key)])
+            except ClientError as error:
+                if error.code != Code.PERMISSION_DENIED:
+                    raise
+                # A role that may only write cannot see whose record it replaces.
+                return (await self._client.txn(then=writes)).revision, None
+            record = result.range(0).first
+            is_foreign = record is not None and record.lease_id not in (0, lease_id)
+            if result.succeeded:
+                self._written_at = result.revision
+                if record is not None and is_foreign:
+                    self._replaced_lease = record.lease_id
+                return result.revision, None
+            assert record is not None, "the condition holds for a missing key"
+            if is_foreign and record.lease_id != self._replaced_lease:
+                return result.revision, record
+            when = [ModRevision(key) < record.mod_revision + 1]

@@ -1,0 +1,119 @@
+"""Processes that use the same ID: the newest one keeps it, also if one of them loses its lease for a while."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from kvserver.errors import Code
+from recipes import Client, ClientError, Group, Registration, Registry, UnavailableError
+from recipes.client.txn import Put
+from recipes.discovery.record_claim import RecordClaim
+from recipes.testing import expire_session
+from tests.recipes.discovery.interception import watching
+from tests.support.interceptor import Requests
+from tests.support.waiting import SECONDS_MAX, eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+
+KEY = "services/web/1"
+TTL = 600
+
+
+def register(client: Client, address: str, **options: object) -> Registration:
+    return Registry(client).register("web", address, instance_id="1", ttl=TTL, **options)
+
+
+async def address(kv: Client) -> str | None:
+    record = await kv.get(KEY)
+    return record and record.json()["address"]
+
+
+async def is_at(kv: Client, expected: str) -> bool:
+    return await address(kv) == expected
+
+
+@asynccontextmanager
+async def frozen(registration: Registration, requests: Requests) -> AsyncIterator[None]:
+    """Let a registration's lease expire, and keep it from getting the next one until the block ends."""
+    has_thawed = []
+    requests.before("LeaseGrant", lambda: eventually(lambda: has_thawed))
+    await expire_session(registration.session)
+    try:
+        yield
+    finally:
+        has_thawed.append(True)
+    await registration.registered(timeout=SECONDS_MAX)
+
+
+async def test_thawed_process_leaves_the_id_to_a_newer_one_until_that_has_gone(
+    kv: Client, client: Client, requests: Requests
+) -> None:
+    async with register(client, "old:1") as old:
+        async with frozen(old, requests):
+            newer = await register(kv, "new:1").open()
+        assert await address(kv) == "new:1"
+        assert old.registrations == 1
+        await newer.close()
+        await eventually(lambda: is_at(kv, "old:1"))
+
+
+async def test_thawed_member_leaves_its_name_to_a_newer_one(kv: Client, client: Client, requests: Requests) -> None:
+    async with Group(client, "gateways").join("device", data="old", ttl=TTL) as old:
+        async with frozen(old._registration, requests):
+            newer = await Group(kv, "gateways").join("device", data="new", ttl=TTL).open()
+        async with Group(kv, "gateways").view() as view:
+            assert [member.data for member in view.members] == ["new"]
+        await newer.close()
+
+
+async def test_thawed_process_takes_its_id_back_from_the_older_one(
+    kv: Client, client: Client, requests: Requests
+) -> None:
+    async with register(kv, "old:1"), register(client, "new:1") as newer:
+        async with frozen(newer, requests):
+            await eventually(lambda: is_at(kv, "old:1"))
+        assert await address(kv) == "new:1"
+
+
+async def test_update_takes_the_id_back_even_if_its_first_attempt_fails(
+    kv: Client, client: Client, requests: Requests
+) -> None:
+    async with register(client, "old:1") as old, register(kv, "new:1"):
+        requests.fail("Txn", UnavailableError("no leader"))
+        await old.update(weight=2, timeout=SECONDS_MAX)
+        assert await address(kv) == "old:1"
+
+
+async def test_draining_process_does_not_overwrite_the_record_of_its_successor(kv: Client, client: Client) -> None:
+    old = await register(client, "old:1", drain=0.05).open()
+    async with register(kv, "new:1"):
+        before = await kv.get(KEY)
+        await old.close()
+        assert (await kv.get(KEY)).mod_revision == before.mod_revision
+
+
+async def test_record_from_before_the_last_write_is_replaced_as_after_a_restore(kv: Client) -> None:
+    claim = RecordClaim(kv)
+    await claim.write(b"elsewhere", 0, [])
+    predecessor = await kv.grant_lease(TTL)
+    await kv.put(KEY, "restored", lease=predecessor)
+    await claim.write(b"elsewhere", 0, [Put("elsewhere", "")])
+    assert (await claim.write(KEY.encode(), 0, [Put(KEY, "running")]))[1] is None
+    assert (await kv.get(KEY)).text == "running"
+    await kv.revoke_lease(predecessor)
+
+
+async def test_role_that_may_not_read_registers_and_restores_its_record(
+    kv: Client, client: Client, requests: Requests
+) -> None:
+    for _ in range(2):
+        requests.fail("Txn", ClientError(Code.PERMISSION_DENIED, "permission denied"))
+        requests.allow("Txn")
+    async with register(client, "a:1"):
+        await watching(client)
+        await kv.delete(KEY)
+        await eventually(lambda: is_at(kv, "a:1"))
+    assert requests.backoffs == []
