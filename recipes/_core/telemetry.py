@@ -13,13 +13,14 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
 from recipes._core.metadata import encode_metadata
 from recipes._core.trace_headers import additions, by_lowercase_name
 from recipes._runtime.callables import comes_from_signal
-from recipes._runtime.instruments import instruments, tracer
+from recipes._runtime.instruments import Instruments, instruments, recorder_of, tracer
 from recipes._runtime.loggers import get_logger
 
 if TYPE_CHECKING:
@@ -55,6 +56,8 @@ class Sending:
 
     __slots__ = ("_count", "_destination", "_span", "headers", "id")
 
+    _is_publish = False
+
     def __init__(self, destination: str, headers: Mapping[str, str] | None, count: int = 1) -> None:
         self._destination = destination
         self._count = count
@@ -83,10 +86,26 @@ class Sending:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and self._is_publish:
+            _count_failed_publish(error)
         if self._span is not None:
             if self.id and self._count == 1:
                 self._span.set_attribute("messaging.message.id", self.id)
             _end(self._span, error)
+
+
+class Publishing(Sending):
+    """The span around a publish. It also counts the publish if it fails."""
+
+    __slots__ = ()
+
+    _is_publish = True
+
+
+def _count_failed_publish(error: BaseException) -> None:
+    # A cancellation is not a failure.
+    if isinstance(error, Exception) and (metrics := instruments()) is not None:
+        metrics.failed_publishes.add(1)
 
 
 def _with_context(
@@ -124,6 +143,7 @@ class AttemptTrace:
         "_error",
         "_message",
         "_metric_topic",
+        "_record_success",
         "_span",
         "_task",
         "_tokens",
@@ -136,6 +156,7 @@ class AttemptTrace:
         self._message = message
         self._depth = 0
         self._error: BaseException | str | None = None
+        self._record_success: Callable[[float], object] | None = None
         self._span: Span | None = None
 
     def begin(self, *, has_span: bool = True) -> Self:
@@ -182,7 +203,7 @@ class AttemptTrace:
         if "queue" in fields:
             return _messaging("process", destination_of(fields["queue"]))
         if "topic" in fields:
-            return {**_messaging("process", fields["topic"]), "messaging.consumer.group.name": fields["group"]}
+            return _group_labels(fields["topic"], fields["group"])
         return {"recipes.cron.job": fields["cron_job"]}
 
     def failed(self, error: BaseException | str | None) -> Self:
@@ -211,13 +232,13 @@ class AttemptTrace:
         cause = self._error
         self._error = None
         if (metrics := instruments()) is not None:
-            labels = self._labels()
-            if self._metric_topic:
-                labels["messaging.destination.name"] = self._metric_topic
-            if self.fields["attempt"] > 1:
-                metrics.handler_retries.add(1, labels)
-            duration = metrics.cron_duration if self._message is None else metrics.process_duration
-            duration.record(perf_counter() - self._began, _with_error(labels, cause))
+            fields = self.fields
+            # Hot path: most attempts are the first at a message, and succeed.
+            if cause is None and fields["attempt"] == 1 and "topic" in fields:
+                topic = self._metric_topic or fields["topic"]
+                _success_recorder(metrics, topic, fields["group"])(perf_counter() - self._began)
+            else:
+                self._record(metrics, cause)
         if self._span is not None:
             from opentelemetry import context
 
@@ -230,6 +251,31 @@ class AttemptTrace:
             if task is not None and asyncio.current_task(task.get_loop()) is task:
                 context.detach(self._tokens[0])
             _end(span, cause)
+
+    def _record(self, metrics: Instruments, cause: BaseException | str | None) -> None:
+        labels = self._labels()
+        if self._metric_topic:
+            labels["messaging.destination.name"] = self._metric_topic
+        if self.fields["attempt"] > 1:
+            metrics.handler_retries.add(1, labels)
+        duration = metrics.cron_duration if self._message is None else metrics.process_duration
+        duration.record(perf_counter() - self._began, _with_error(labels, cause))
+
+    def pass_to(self, message: HasHeaders, message_id: str) -> bool:
+        """Record a first attempt's success, and go on to measure the first attempt at the group's next message.
+
+        This costs much less than a new object. Return False and do nothing if there is more to record than a duration.
+        """
+        if self._record_success is None:
+            if self._span is not None or (metrics := instruments()) is None:
+                return False
+            self._record_success = _success_recorder(metrics, self.fields["topic"], self.fields["group"])
+        began = self._began
+        self._began = perf_counter()
+        self._record_success(self._began - began)
+        self._message = message
+        self.fields["message_id"] = message_id
+        return True
 
     def enter_thread(self) -> None:
         """Make the span current on the thread whose ``with job:`` has just begun it."""
@@ -438,6 +484,16 @@ def _messaging(operation: str, destination: str) -> Attributes:
         "messaging.operation.type": operation,
         "messaging.destination.name": destination,
     }
+
+
+def _group_labels(topic: str, group: str) -> Attributes:
+    return {**_messaging("process", topic), "messaging.consumer.group.name": group}
+
+
+@lru_cache(maxsize=1024)
+def _success_recorder(metrics: Instruments, topic: str, group: str) -> Callable[[float], object]:
+    """Return the function that records the duration of a group's successful attempt."""
+    return recorder_of(metrics.process_duration, _group_labels(topic, group))
 
 
 def _rank(error: BaseException | str) -> int:

@@ -116,8 +116,12 @@ class SeriesAttempt(DeliveryAttempt[Any]):
             self._began_at = time
             # Here, tracing only records metrics, because series are not used while spans are recorded.
             if self._is_traced:
-                handled._trace.end()
-                self._begin_trace(has_span=False)
+                trace = handled._trace
+                if trace.pass_to(delivery.message, delivery.message.id):
+                    delivery._cached_trace = trace
+                else:
+                    trace.end()
+                    self._begin_trace(has_span=False)
         return True
 
     def _may_switch_to(self, handler: Handler[Any], item: object) -> bool:

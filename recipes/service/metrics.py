@@ -1,0 +1,149 @@
+"""The recipes' metrics for Prometheus, without OpenTelemetry. They have the names that its exporter gives them.
+
+The instruments keep plain numbers, and a scrape converts them. The metric classes of ``prometheus_client`` would take a
+lock for each value, and need the same labels in every call.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import copy
+from typing import Any
+
+from prometheus_client import REGISTRY, CollectorRegistry, Metric
+
+from kvserver.metrics import Histogram
+from recipes._runtime.event_loops.forking import register_after_fork
+from recipes._runtime.instruments import GAUGES, Gauge, Instruments, local_instruments
+
+PROCESS_LABEL = "recipes_process"
+"""Keeps the series of several processes behind one port apart. Their sum would fall whenever one is replaced."""
+
+_Labels = tuple[tuple[str, object], ...]
+
+
+class _Instrument:
+    """What a counter and a histogram have in common. The arguments are those of OpenTelemetry's meter."""
+
+    def __init__(
+        self, name: str, unit: str, description: str, explicit_bucket_boundaries_advisory: Sequence[float] = ()
+    ) -> None:
+        self._name = _prometheus_name(name, unit)
+        self._description = description
+        self._bounds = explicit_bucket_boundaries_advisory
+        self._series: dict[_Labels, Histogram] = {}
+        register_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Start from zero, because the parent reports its own values."""
+        # Keep the objects, because callers hold on to the results of `recorder`.
+        for series in self._series.values():
+            series.counts = [0] * len(series.counts)
+            series.total = 0.0
+
+    def recorder(self, attributes: Mapping[str, object]) -> Callable[[float], None]:
+        """Return the function that records a value with these labels."""
+        labels = tuple(attributes.items())
+        series = self._series.get(labels) or self._series.setdefault(labels, Histogram(self._bounds))
+        return series.observe
+
+
+class _Counter(_Instrument):
+    def add(self, amount: float, attributes: Mapping[str, object] | None = None) -> None:
+        self.recorder(attributes or {})(amount)
+
+    def family(self) -> Metric:
+        family = Metric(self._name, self._description, "counter")
+        for labels, series in self._series.copy().items():
+            family.add_sample(f"{self._name}_total", _prometheus_labels(labels), series.total)
+        return family
+
+
+class _Histogram(_Instrument):
+    def record(self, amount: float, attributes: Mapping[str, object]) -> None:
+        self.recorder(attributes)(amount)
+
+    def family(self) -> Metric:
+        family = Metric(self._name, self._description, "histogram")
+        for attributes, series in self._series.copy().items():
+            labels = _prometheus_labels(attributes)
+            buckets = series.buckets()
+            for bound, count in buckets:
+                # Write a bound as prometheus_client does: "1.0", and not "1".
+                text = f"{bound}.0" if bound.isdecimal() else bound
+                family.add_sample(f"{self._name}_bucket", {**labels, "le": text}, count)
+            family.add_sample(f"{self._name}_count", labels, buckets[-1][1])
+            family.add_sample(f"{self._name}_sum", labels, series.total)
+        return family
+
+
+class _Meter:
+    """Stands in for OpenTelemetry's meter."""
+
+    create_counter = _Counter
+    create_histogram = _Histogram
+
+
+def begin_recording() -> Instruments:
+    """Record this process's metrics from now on. Idempotent."""
+    meter: Any = _Meter()
+    return local_instruments(meter)
+
+
+def collect() -> list[Metric]:
+    """Return the application's metrics and the recipes'. This runs the application's collectors."""
+    families = list(REGISTRY.collect())
+    own = [*(instrument.family() for instrument in vars(begin_recording()).values()), *map(_read_gauge, GAUGES)]
+    # OpenTelemetry's exporter may have put the recipes' metrics into the default registry. Its copy is the one to keep,
+    # because other libraries can add series to a metric such as messaging_process_duration_seconds.
+    taken = {family.name for family in families}
+    return families + [family for family in own if family.name not in taken]
+
+
+def merge(by_process: Mapping[int, Iterable[Metric]]) -> list[Metric]:
+    """Return the metrics of several processes, with each one's number as a label."""
+    merged: dict[str, Metric] = {}
+    for number, families in by_process.items():
+        for family in families:
+            if family.name not in merged:
+                merged[family.name] = copy(family)
+                merged[family.name].samples = []
+            for sample in family.samples:
+                labels = {**sample.labels, PROCESS_LABEL: str(number)}
+                merged[family.name].samples.append(sample._replace(labels=labels))
+    return list(merged.values())
+
+
+class Collector:
+    """A collector for ``prometheus_client`` that calls a function."""
+
+    def __init__(self, read: Callable[[], Iterable[Metric]]) -> None:
+        self._read = read
+
+    def collect(self) -> Iterable[Metric]:
+        """Return the current metrics."""
+        return self._read()
+
+
+def process_registry() -> CollectorRegistry:
+    """Return a registry with the metrics of whichever process is scraped; see ``Service.metrics``."""
+    begin_recording()
+    registry = CollectorRegistry()
+    registry.register(Collector(lambda: merge({os.getpid(): collect()})))
+    return registry
+
+
+def _read_gauge(gauge: Gauge) -> Metric:
+    family = Metric(_prometheus_name(gauge.name, gauge.unit), gauge.description, "gauge")
+    for value, attributes in gauge.read():
+        family.add_sample(family.name, _prometheus_labels(attributes.items()), value)
+    return family
+
+
+def _prometheus_name(name: str, unit: str = "") -> str:
+    return name.replace(".", "_") + ("_seconds" if unit == "s" else "")
+
+
+def _prometheus_labels(attributes: Iterable[tuple[str, object]]) -> dict[str, str]:
+    return {_prometheus_name(name): str(value) for name, value in attributes}
