@@ -3,6 +3,8 @@
 Only type checkers and ``typing.get_type_hints`` import this module.
 """
 
+from prometheus_client import CollectorRegistry
+
 from recipes.config.documents.document import DocumentFormat
 from recipes.config.hot_config import HotConfig
 from recipes.discovery.discovery import Discovery
@@ -18,6 +20,7 @@ from recipes.service.tasks.task import Task, TaskDecorator
 __all__ = [
     "AnyClient",
     "Check",
+    "CollectorRegistry",
     "DeadLetter",
     "Discovery",
     "DocumentFormat",

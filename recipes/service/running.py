@@ -2,6 +2,7 @@
 
 import traceback
 
+from recipes.service.admission import Admission
 from recipes.service.certificate_monitor import CertificateMonitor
 from recipes.service.handler_loops import HandlerLoops
 from recipes.service.loop_watchdog import LoopWatchdog
@@ -17,6 +18,7 @@ from recipes.service.topics.broadcast import BroadcastLoops
 from recipes.service.topics.subscription_record import create_groups, wait_for_kinds
 
 __all__ = [
+    "Admission",
     "BroadcastLoops",
     "CertificateMonitor",
     "HandlerLoops",

@@ -29,6 +29,7 @@ from recipes.discovery.own_address import (
     ADDRESS_POLL_SECONDS,
     LOOPBACK,
     PORT_MAX,
+    confirmed_host,
     is_bare_host,
     join_host_port,
     next_host,
@@ -117,7 +118,7 @@ class _Registrar:
         if self._port is None:
             await self._keep_registered(on_registered)
             return
-        host = await _own_host(self._invocation)
+        host = await confirmed_host(self._client, partial(_own_host, self._invocation))
         await self._registration.close()
         self._registration = self._registration_at(join_host_port(host, self._port))
         await first_of(self._keep_registered(on_registered), self._follow_address(host, self._port))
@@ -130,8 +131,9 @@ class _Registrar:
 
     async def _follow_address(self, host: str, port: str) -> None:
         """Update the record and the check whenever the detected address changes. The ID and the status stay."""
+        first = host
         while True:
-            host = await next_host(self._client, host)
+            host = await next_host(self._client, host, first)
             address = join_host_port(host, port)
             self._probe = self._probe_at(address)
             # An unhealthy instance is not registered, so the update may time out. It is applied when the check passes.

@@ -262,6 +262,31 @@ async def test_foreign_record_is_kept_and_warned_about_unless_a_sibling_wrote_it
     assert warning_levels(caplog) == ["WARNING"] * warnings
 
 
+async def test_record_is_taken_over_before_it_expires_if_its_holder_is_killed(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checked: list[str] = []
+    exited: set[str] = set()
+    monkeypatch.setattr(shared_registration, "HOLDER_CHECKS_PER_TTL", TTL * 200)
+    monkeypatch.setattr(shared_registration, "has_exited", lambda name: checked.append(name) or name in exited)
+    await server.start()
+    created = (await server.kv.get(KEY)).create_revision
+    server.requests.sent.clear()
+    server.requests.fail("Range", UnavailableError("no leader"))
+    holder = await server.add_sibling("holder")
+    await server.write(holder)
+    await eventually(lambda: len(checked) > 3)
+    assert server.requests.sent == ["Range", "Range"]
+    exited.add("holder")
+
+    async def is_taken_over() -> bool:
+        return await server.record() == ("up", None, server.lease)
+
+    await eventually(is_taken_over)
+    await revoke_unannounced(server.kv, holder)
+    assert (await server.kv.get(KEY)).create_revision == created
+
+
 async def test_worker_that_never_registered_leaves_without_a_request(server: Server) -> None:
     assert await server.leave() is False
     assert server.requests.sent == []

@@ -1,0 +1,176 @@
+"""Serves ``/livez``, ``/readyz`` and ``/metrics`` on a port and a thread of their own.
+
+They therefore respond before the service has started, and while its event loop is blocked. Strangers may reach the
+port, so a probe's response has only fixed words, and never the text of a problem.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import re
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Any, Protocol, Self, TypeVar
+
+from prometheus_client import Metric, generate_latest
+from tornado.httpserver import HTTPServer
+from tornado.web import Application, RequestHandler
+
+from kvserver.metrics import CONTENT_TYPE
+from recipes._runtime.event_loops.background import temporary_loop
+from recipes._runtime.event_loops.concurrency import start_os_thread
+from recipes._runtime.event_loops.cross_thread import RemoteCall, post_unless_closed, run_blocking
+from recipes._runtime.event_loops.forking import Origin, keep, register_after_fork
+from recipes.service import metrics
+from recipes.service.health import Health, Verdicts, verdicts_of
+
+T = TypeVar("T")
+
+REQUEST_SECONDS_MAX = 10.0
+"""How long a client may take to send its request."""
+
+CLOSE_SECONDS_MAX = 2.0
+"""How long the end of ``serve`` waits for the port to close."""
+
+
+class Subject(Protocol):
+    """What the probes report on. Its methods are called on the probes' event loop."""
+
+    async def verdicts(self) -> Verdicts: ...
+
+    async def metrics(self) -> list[Metric]: ...
+
+
+class OwnProcess:
+    """A service in this process. Creating the object begins to record the metrics."""
+
+    def __init__(self, health: Callable[[], Health]) -> None:
+        self._health = health
+        metrics.begin_recording()
+
+    async def verdicts(self) -> Verdicts:
+        """Return the verdicts, from memory."""
+        return verdicts_of(self._health())
+
+    async def metrics(self) -> list[Metric]:
+        """Collect on another thread, so that a slow collector of the application does not delay the probes."""
+        return await call_on_daemon_thread(metrics.collect)
+
+
+async def call_on_daemon_thread(function: Callable[[], T]) -> T:
+    """Like ``asyncio.to_thread``, but a function that hangs does not keep the process from exiting."""
+    ended = asyncio.Event()
+    call: RemoteCall[T] = RemoteCall(partial(post_unless_closed, asyncio.get_running_loop(), ended.set))
+    start_os_thread(partial(call.execute, function), "recipes-probes", daemon=True)
+    await ended.wait()
+    return call.result()
+
+
+class ProbePortError(OSError):
+    """The port of the probes cannot be bound."""
+
+
+class ProbeServer:
+    """A context manager that serves the probes during its block.
+
+    Raises:
+        ValueError: The address is invalid.
+        ProbePortError: On entry, the port cannot be bound.
+    """
+
+    def __init__(self, address: int | str, subject: Subject) -> None:
+        self._address = address
+        self._host, self._port = parse_address(address)
+        routes: list[Any] = [("/(livez|readyz)", _ProbeHandler), ("/metrics", _MetricsHandler)]
+        self._app = Application(routes, subject=subject, log_function=lambda _: None)
+        self._origin = Origin()
+        self._thread = ExitStack()
+
+    def __enter__(self) -> Self:
+        try:
+            self._listener = _listen(self._host, self._port)
+        except OSError as error:
+            advice = "stop the program that uses it" if error.errno == errno.EADDRINUSE else "check the host"
+            message = f"cannot serve the probes at {self._address}: {error.strerror}; {advice}, or choose another port"
+            raise ProbePortError(error.errno, message) from None
+        self._loop = self._thread.enter_context(temporary_loop("recipes-probes"))
+        register_after_fork(self)
+        self._server = run_blocking(self._start(), self._loop)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._origin.is_parent:
+            return
+        with self._thread, suppress(TimeoutError):
+            run_blocking(self._stop(), self._loop, CLOSE_SECONDS_MAX)
+
+    def after_fork(self) -> None:
+        """Leave the port to the parent."""
+        keep((self, asyncio.all_tasks(self._loop)))
+        self._listener.close()
+
+    async def _start(self) -> HTTPServer:
+        # A connection serves one request. A forked child inherits the open ones, so a client that waited for its next
+        # request would not notice when this process closes the connection.
+        server = HTTPServer(
+            self._app,
+            no_keep_alive=True,
+            idle_connection_timeout=REQUEST_SECONDS_MAX,
+            body_timeout=REQUEST_SECONDS_MAX,
+            max_body_size=0,
+        )
+        server.add_socket(self._listener)
+        return server
+
+    async def _stop(self) -> None:
+        self._server.stop()
+        await self._server.close_all_connections()
+
+
+class _Handler(RequestHandler):
+    def set_default_headers(self) -> None:
+        self.set_header("Connection", "close")
+        self.set_header("Content-Type", CONTENT_TYPE)
+        self.clear_header("Server")
+
+    def compute_etag(self) -> None:
+        """Never respond with 304."""
+
+
+class _ProbeHandler(_Handler):
+    async def get(self, probe: str) -> None:
+        verdicts = await self.settings["subject"].verdicts()
+        failure = verdicts.not_live if probe == "livez" else verdicts.not_ready
+        self.set_status(503 if failure else 200)
+        self.write(f"{failure or 'ok'}\n")
+
+    head = get
+
+
+class _MetricsHandler(_Handler):
+    async def get(self) -> None:
+        families = await self.settings["subject"].metrics()
+        self.write(generate_latest(metrics.Collector(lambda: families)))
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    is_dual_stack = not host and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if is_dual_stack or ":" in host else socket.AF_INET
+    listener = socket.create_server((host, port), family=family, dualstack_ipv6=is_dual_stack)
+    listener.setblocking(False)
+    return listener
+
+
+def parse_address(address: int | str) -> tuple[str, int]:
+    """Return the host, which is empty for all interfaces, and the port.
+
+    >>> parse_address(9464), parse_address(":9464"), parse_address("127.0.0.1:9464"), parse_address("[::1]:9464")
+    (('', 9464), ('', 9464), ('127.0.0.1', 9464), ('::1', 9464))
+    """
+    found = re.fullmatch(r"(?:(?:\[(?P<ipv6>.+)\]|(?P<host>[\w.-]*)):)?(?P<port>[0-9]+)", str(address))
+    if found is None or not 0 < int(found["port"]) < 2**16:
+        raise ValueError(f'probes={address!r}: expected a port such as 9464, or an address such as "127.0.0.1:9464"')
+    return found["ipv6"] or found["host"] or "", int(found["port"])
