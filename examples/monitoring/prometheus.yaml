@@ -18,3 +18,7 @@ scrape_configs:
   - job_name: recipes    # kvctl metrics --listen 127.0.0.1:9379; delete this job if you do not run that
     static_configs:
       - targets: ["127.0.0.1:9379"]
+
+  - job_name: shop       # a service of yours, with serve(probes=9464) or kvctl serve --probes=9464
+    static_configs:
+      - targets: ["10.0.1.1:9464", "10.0.1.2:9464"]

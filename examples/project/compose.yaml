@@ -20,14 +20,22 @@ services:
     <<: *app
     command: [uvicorn, "shop.web:app", --host=0.0.0.0, --port=8000]
     ports: ["127.0.0.1:8000:8000"]
-    healthcheck: # without one, "up --wait" does not wait for the port
+    healthcheck: &web-is-ready # without one, "up --wait" does not wait for the port
       test:
-        [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:8000/ready')"]
+        - CMD
+        - python
+        - -c
+        - import urllib.request as r; r.urlopen('http://127.0.0.1:8000/health/ready')
       interval: 5s
       start_period: 60s
   worker:
     <<: *app
-    command: [kvctl, serve, "shop.service:svc"]
+    command: [kvctl, serve, "shop.service:svc", --probes=9464]
+    healthcheck:
+      test:
+        [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:9464/readyz')"]
+      interval: 5s
+      start_period: 60s
   prices:
     <<: *app
     command: [kvctl, config, publish, config/pricing-git, prices.json, --if-changed]
@@ -39,10 +47,7 @@ services:
       KVCTL_ENDPOINTS: store:2379
     depends_on:
       prices: {condition: service_completed_successfully}
-    healthcheck:
-      test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', 8000))"]
-      interval: 5s
-      start_period: 60s
+    healthcheck: *web-is-ready
   database:
     image: postgres:17
     environment:

@@ -57,6 +57,7 @@ spec:
   template:
     metadata:
       labels: {app: shop-web}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8000"}
     spec:
       terminationGracePeriodSeconds: 45
       containers:
@@ -67,8 +68,16 @@ spec:
           volumeMounts:
             - {name: certificate, mountPath: /certificate, readOnly: true}
             - {name: cache, mountPath: /app/cache}
+          startupProbe: # uvicorn listens only once the settings are read
+            httpGet: {path: /health/live, port: 8000}
+            periodSeconds: 2
+            failureThreshold: 1800
+          livenessProbe:
+            httpGet: {path: /health/live, port: 8000}
+            timeoutSeconds: 10
           readinessProbe:
-            httpGet: {path: /ready, port: 8000}
+            httpGet: {path: /health/ready, port: 8000}
+            timeoutSeconds: 10
           lifecycle: # keep serving until a Service or an Ingress has stopped sending requests
             preStop:
               exec: {command: [sleep, "5"]}
@@ -82,17 +91,29 @@ metadata:
   name: shop-worker
 spec:
   replicas: 2
+  minReadySeconds: 10 # stops a rollout whose handlers fail right after their start
   selector:
     matchLabels: {app: shop-worker}
   template:
     metadata:
       labels: {app: shop-worker}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9464"}
     spec:
       terminationGracePeriodSeconds: 45 # running jobs finish first
       containers:
         - name: worker
           image: registry.example.com/shop:1
-          command: [kvctl, serve, "shop.service:svc"]
+          command: [kvctl, serve, "shop.service:svc", --probes=9464]
+          startupProbe: # the port opens once the application is imported
+            httpGet: {path: /livez, port: 9464}
+            periodSeconds: 2
+            failureThreshold: 60
+          livenessProbe:
+            httpGet: {path: /livez, port: 9464}
+            timeoutSeconds: 10
+          readinessProbe:
+            httpGet: {path: /readyz, port: 9464}
+            timeoutSeconds: 10
           envFrom: [{configMapRef: {name: shop}}, {secretRef: {name: shop-database}}]
           volumeMounts:
             - {name: certificate, mountPath: /certificate, readOnly: true}
@@ -112,6 +133,7 @@ spec:
   template:
     metadata:
       labels: {app: pricing}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8000"}
     spec:
       terminationGracePeriodSeconds: 45
       containers:
@@ -122,8 +144,16 @@ spec:
           volumeMounts:
             - {name: certificate, mountPath: /certificate, readOnly: true}
             - {name: cache, mountPath: /app/cache}
+          startupProbe: # uvicorn listens only once the settings are read
+            httpGet: {path: /health/live, port: 8000}
+            periodSeconds: 2
+            failureThreshold: 1800
+          livenessProbe:
+            httpGet: {path: /health/live, port: 8000}
+            timeoutSeconds: 10
           readinessProbe:
-            tcpSocket: {port: 8000}
+            httpGet: {path: /health/ready, port: 8000}
+            timeoutSeconds: 10
       volumes:
         - {name: certificate, secret: {secretName: shop-kvserver}}
         - {name: cache, emptyDir: {}} # outlasts a restart of the container

@@ -7,8 +7,10 @@ without a restart, and the next deploy keeps that change:
 """
 
 import os
+from typing import Literal
 
-from fastapi import FastAPI, HTTPException
+from fastapi import FastAPI, HTTPException, Response
+from prometheus_client import make_asgi_app
 from pydantic import BaseModel, PositiveInt
 
 from recipes import Service
@@ -19,12 +21,13 @@ class Settings(BaseModel):
 
 
 svc = Service("pricing", namespace=os.environ.get("KVCTL_NAMESPACE", ""))
-svc.register(port=int(os.environ.get("PORT", 8000)), check="/healthz")
+svc.register(port=int(os.environ.get("PORT", 8000)), check="/health/live")
 # There is no default, because failing to start is better than selling at a wrong price.
 settings = svc.config(
     "config/pricing", Settings, base="config/pricing-git", cache="cache/pricing-settings.json"
 )
 app = FastAPI(lifespan=svc.lifespan)
+app.mount("/metrics", make_asgi_app(svc.metrics()))
 
 
 @app.get("/prices/{item}")
@@ -35,6 +38,6 @@ async def get_price(item: str) -> int:
     return cents
 
 
-@app.get("/healthz")
-async def healthz() -> str:
-    return "ok"
+@app.get("/health/{probe}")
+async def health(probe: Literal["live", "ready"]) -> Response:
+    return Response(status_code=200 if getattr(svc.health(), probe) else 503)

@@ -63,6 +63,7 @@ class Containers:
         local = {
             "--host=0.0.0.0": "--host=127.0.0.1",
             "--port=8000": f"--port={port}",
+            "--probes=9464": f"--probes=127.0.0.1:{free_port()}",
             "--data-dir=/data": f"--data-dir={self._data_dir}",
             "--listen-client-urls=http://0.0.0.0:2379": f"--listen-client-urls=http://{self.endpoint}",
             "--advertise-client-urls=http://store:2379": f"--advertise-client-urls=http://{self.endpoint}",

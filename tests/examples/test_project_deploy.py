@@ -80,7 +80,7 @@ class Traffic:
 
     def _is_ready(self, port: int) -> bool:
         try:
-            return self._http.get(f"http://127.0.0.1:{port}/ready").is_success
+            return self._http.get(f"http://127.0.0.1:{port}/health/ready").is_success
         except httpx.ConnectError:
             return False
 
@@ -148,7 +148,7 @@ def assert_applied_once(orders: dict[str, str], engine: Engine, containers: Cont
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.only_warnings("/ready failed: timed out")  # An overloaded machine can delay a health check that long.
+@pytest.mark.only_warnings("/live failed: timed out")  # An overloaded machine can delay a health check that long.
 def test_deploy_under_traffic_loses_no_order_and_applies_none_twice(tmp_path: Path, cleanup: ExitStack) -> None:
     old = build_image(tmp_path / "old")
     incompatible = build_second_release(tmp_path / "incompatible", "currency: str")

@@ -3,9 +3,10 @@
 import logging
 import os
 from collections.abc import Iterator
-from typing import Annotated
+from typing import Annotated, Literal
 
 from fastapi import Depends, FastAPI, HTTPException, Response
+from prometheus_client import make_asgi_app
 from pydantic import BaseModel, StringConstraints
 from sqlalchemy import select
 from sqlalchemy.exc import IntegrityError
@@ -19,10 +20,11 @@ from shop.tasks import send_receipt
 
 logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
 
-svc.register(port=int(os.environ.get("PORT", 8000)), check="/ready")
+svc.register(port=int(os.environ.get("PORT", 8000)), check="/health/live")
 pricing = svc.discover("pricing", cache="cache/pricing-instances.json")
 http = svc.httpx(services=[pricing])
 app = FastAPI(lifespan=svc.lifespan)
+app.mount("/metrics", make_asgi_app(svc.metrics()))
 add_error_responses(app)
 
 Name = Annotated[str, StringConstraints(pattern=r"^[\w-]+$", max_length=64)]
@@ -84,6 +86,6 @@ def get_statement(customer: Name, session: Annotated[Session, Depends(get_sessio
         return Statement(points=points or 0, orders=sorted(orders))
 
 
-@app.get("/ready")
-async def ready() -> Response:
-    return Response(status_code=200 if svc.health().ok else 503)
+@app.get("/health/{probe}")
+async def health(probe: Literal["live", "ready"]) -> Response:
+    return Response(status_code=200 if getattr(svc.health(), probe) else 503)

@@ -5,7 +5,6 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import httpx
 import pytest
 from alembic import command
 from alembic.config import Config
@@ -45,14 +44,9 @@ def web(harness: ServiceHarness) -> Iterator[TestClient]:
 
 
 @pytest.fixture
-def pricing_service(
-    kv_service: Callable[..., ServiceHarness], sync_kv: Client, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[None]:
+def pricing_service(kv_service: Callable[..., ServiceHarness], sync_kv: Client) -> Iterator[None]:
     sync_kv.put("config/pricing-git", (PROJECT / "prices.json").read_text())
-    kv_service(pricing.svc)
-    http = httpx.AsyncClient(transport=httpx.ASGITransport(pricing.app))
-    monkeypatch.setattr("shop.web.http", http)
-    with TestClient(pricing.app):
+    with kv_service(pricing.svc).serve(pricing.app):  # the shop finds it by its name
         yield
 
 

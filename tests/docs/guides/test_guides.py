@@ -93,7 +93,7 @@ def test_documented_tls_backup_certificate_revocation_and_restore_steps_work_in_
     assert "Read-only file system" in reader.site["node1"].attempt(f"{as_the_unit} touch /mnt/other").stdout
 
     assert "etcd_server_has_leader 1" in reader.follow("alerts#scrape-metrics-over-tls")
-    job, _ = yaml.safe_load(reader.desk.run("cat monitoring/prometheus.yaml"))["scrape_configs"]
+    job, *_ = yaml.safe_load(reader.desk.run("cat monitoring/prometheus.yaml"))["scrape_configs"]
     curl = "curl -fsS --cacert {ca_file} --cert {cert_file} --key {key_file}".format(**job["tls_config"])
     for target in job["static_configs"][0]["targets"]:
         reader.desk.run(f"cd monitoring; {curl} {job['scheme']}://{target}/metrics")

@@ -39,7 +39,7 @@ BLOCK = re.compile(
     LABELLED.flags,
 )
 KEYS = {"^C": "\x03", "^D": "\x04", "^Z": "\x1a", "[Enter]": "\n"}
-PORT = re.compile(r"\b800\d\b")
+PORT = re.compile(r"\b(?:800\d|9464)\b")
 WORD = re.compile(r"(\.\.\.|\w+(?:[.:@-]\w+)*)")
 ARGUMENT = re.compile(r"[^ ']+")
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs setsid and /proc")

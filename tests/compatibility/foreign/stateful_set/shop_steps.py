@@ -41,7 +41,7 @@ class ShopTrial:
 
     def check_recovery(self) -> str:
         """Check that the application works after all that happened to the store, and that no container restarted."""
-        self._wait_for("the registrations", f"curl --fail {ADDRESS}/ready")
+        self._wait_for("the registrations", f"curl --fail {ADDRESS}/health/ready")
         self._node.run(f"kubectl wait {PODS} --for=condition=Ready --timeout=5m")
         outcome = self._order("recovered")
         assert self._of_pods("status.containerStatuses[*].restartCount") == {"0"}
@@ -75,7 +75,7 @@ class ShopTrial:
         self._deploy(1)
         ip, port = ADDRESS.split(":")
         self._node.run(f"kubectl expose deployment/shop-web --cluster-ip={ip} --port={port}")
-        self._wait_for("kube-proxy to route the Service", f"curl --max-time 2 {ADDRESS}/ready")
+        self._wait_for("kube-proxy to route the Service", f"curl --max-time 2 {ADDRESS}/health/ready")
         return self._order("first")
 
     def _release(self) -> str:
