@@ -94,7 +94,9 @@ class ProbeServer:
             self._listener = _listen(self._host, self._port)
         except OSError as error:
             advice = "stop the program that uses it" if error.errno == errno.EADDRINUSE else "check the host"
-            message = f"cannot serve the probes at {self._address}: {error.strerror}; {advice}, or choose another port"
+            # `create_server` appends the address in parentheses.
+            cause = str(error.strerror).partition(" (")[0]
+            message = f"cannot serve the probes at {self._address}: {cause}; {advice}, or choose another port"
             raise ProbePortError(error.errno, message) from None
         self._loop = self._thread.enter_context(temporary_loop("recipes-probes"))
         register_after_fork(self)

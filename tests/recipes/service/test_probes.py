@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import socket
 import threading
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass, replace
@@ -25,6 +27,7 @@ from recipes.service.metrics import Collector
 from recipes.testing import FaultProxy
 from tests.recipes.service.probing import Scrape, get
 from tests.support.interceptor import Request, intercept
+from tests.support.platforms import needs_linux
 from tests.support.processes import free_port, refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -217,6 +220,24 @@ async def test_port_is_open_only_during_serve_and_can_be_used_again(svc: Service
     socket.create_server(("127.0.0.1", port)).close()
 
 
+@needs_linux("fork")
+@pytest.mark.processes
+async def test_forked_child_does_not_keep_the_port_open(svc: Service) -> None:
+    port = free_port()
+    context = multiprocessing.get_context("fork")
+    has_started = context.Event()
+    child = context.Process(target=lambda: has_started.set() or time.sleep(SECONDS_MAX))
+    async with serving(svc, port) as url:
+        child.start()
+        await eventually(has_started.is_set)
+        assert await get(f"{url}/livez") == (200, "ok")
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    finally:
+        child.kill()
+        child.join()
+
+
 async def test_collector_that_hangs_does_not_delay_the_probes(svc: Service) -> None:
     entered, released = threading.Event(), threading.Event()
     collector = Collector(lambda: entered.set() or (released.wait(SECONDS_MAX) and []))
@@ -246,7 +267,9 @@ async def test_invalid_address_is_rejected_before_the_start(probes) -> None:
 async def test_port_in_use_fails_before_the_start(svc: Service) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         address = f"127.0.0.1:{other.getsockname()[1]}"
-        with pytest.raises(OSError, match=f"cannot serve the probes at {address}: .*; stop the program that uses it"):
+        with pytest.raises(
+            OSError, match=f"cannot serve the probes at {address}: [^(]+; stop the program that uses it"
+        ):
             await svc.serve(probes=address)
     assert not svc.health().started
 

@@ -269,3 +269,13 @@ async def test_rolling_deploy_stops_at_an_instance_that_may_not_register_and_fai
         await eventually(lambda: callers[-1] == new.process.pid)
         calls.cancel()
     assert set(callers) == {old.process.pid, new.process.pid}
+
+
+@pytest.mark.parametrize(("is_taken", "message"), [(True, "cannot serve the probes at"), (False, "expected a port")])
+async def test_kvctl_reports_an_unusable_address_in_one_line(site: Site, capfd, is_taken: bool, message: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        address = f"127.0.0.1:{other.getsockname()[1]}" if is_taken else "everywhere"
+        process = site.start("kvctl", f"--probes={address}").process
+        await eventually(process.poll)
+    (line,) = capfd.readouterr().err.splitlines()
+    assert message in line
