@@ -264,7 +264,8 @@ class AttemptTrace:
     def pass_to(self, message: HasHeaders, message_id: str) -> bool:
         """Record a first attempt's success, and go on to measure the first attempt at the group's next message.
 
-        This costs much less than a new object. Return False and do nothing if there is more to record than a duration.
+        Only a series calls this, since it has nothing but first attempts of one group. It costs much less than a new
+        object. Return False and do nothing if there is more to record than a duration.
         """
         if self._record_success is None:
             if self._span is not None or (metrics := instruments()) is None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from recipes._core.leases.session_source import SharedSession
+from recipes._runtime.error_classification import NO_LEADER_TEXT
 from recipes._runtime.lazy_module import LazyModule
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
@@ -55,6 +56,6 @@ class Admission:
         return self._session is None or self._session.was_opened
 
     def _serves_through_outage(self) -> bool:
-        if self._is_replacement and self._channel.outage_note:
+        if self._is_replacement and (self._channel.is_unreachable or NO_LEADER_TEXT in self._channel.outage_note):
             return True
         return any(report.problem.kind == "config_fallback" for report in self._problems.current(now()))

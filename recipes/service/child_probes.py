@@ -17,14 +17,23 @@ from prometheus_client import Metric
 
 from recipes._runtime.event_loops.concurrency import start_os_thread
 from recipes._runtime.event_loops.forking import after_fork_hooks, register_after_fork
+from recipes._runtime.lifecycle import start_detached
 from recipes._runtime.loggers import get_logger
-from recipes.service import metrics
-from recipes.service.health import DRAINING, STARTING, Health, Verdicts, verdicts_of
+from recipes.client.lease_clock import now
+from recipes.service import loop_watchdog, metrics
+from recipes.service.health import BLOCKED, DRAINING, STARTING, Verdicts, verdicts_of
 from recipes.service.probes import call_on_daemon_thread
+from recipes.service.runtime import Runtime
 
 logger = get_logger(__name__)
 
 T = TypeVar("T")
+
+VERDICT_SECONDS = 0.8
+"""How long a probe waits for a child. By default, Kubernetes waits one second for the probe."""
+
+METRICS_SECONDS = 5.0
+"""How long a scrape waits for a child before it leaves that child out."""
 
 _forking_for: ContextVar[tuple[object, ...]] = ContextVar("recipes_forking_for", default=())
 """The functions that the child of the current fork serves. Any other fork only closes the pipes."""
@@ -36,7 +45,8 @@ class _RemoteFunction(Generic[T]):
     def __init__(self, function: Callable[[], T]) -> None:
         self._function = function
         self._parents_end, self.childs_end = multiprocessing.Pipe()
-        self._turn = asyncio.Lock()
+        self._call: asyncio.Task[T | Exception | None] | None = None
+        self._called_at = 0.0
         register_after_fork(self)
 
     def after_fork(self) -> None:
@@ -57,21 +67,33 @@ class _RemoteFunction(Generic[T]):
             while True:
                 self.childs_end.recv()
                 try:
-                    result = self._function()
+                    self.childs_end.send(self._function())
                 except Exception:
                     logger.exception("cannot collect the metrics of this process")
-                    result = None
-                self.childs_end.send(result)
+                    self.childs_end.send(RuntimeError("a child process has failed to respond; see its traceback above"))
 
-    async def call(self) -> T | None:
-        """Return the result, or None if the function has failed or the child has exited."""
-        async with self._turn:
-            return await call_on_daemon_thread(self._exchange)
+    @property
+    def silent_seconds(self) -> float:
+        """How long the child has left the latest request unanswered."""
+        return 0.0 if self._call is None or self._call.done() else now() - self._called_at
 
-    def _exchange(self) -> T | None:
+    async def call(self, seconds: float) -> T | None:
+        """Return the result, or None if the child has exited or does not respond in time. Callers share a request."""
+        if self._call is None or self._call.done():
+            self._called_at = now()
+            self._call = start_detached(call_on_daemon_thread(self._exchange), log_failure=False)
+        call = self._call
+        await asyncio.wait({call}, timeout=max(seconds - self.silent_seconds, 0))
+        if not call.done():
+            return None
+        if isinstance(result := call.result(), Exception):
+            raise result
+        return result
+
+    def _exchange(self) -> T | Exception | None:
         try:
             self._parents_end.send(None)
-            result: T | None = self._parents_end.recv()
+            result: T | Exception = self._parents_end.recv()
         except (EOFError, OSError):
             return None
         return result
@@ -81,19 +103,28 @@ class _Child(NamedTuple):
     verdicts: _RemoteFunction[Verdicts]
     metrics: _RemoteFunction[list[Metric]]
 
+    async def ask(self) -> Verdicts | None:
+        """Return the verdicts, or None if the child has exited."""
+        verdicts = await self.verdicts.call(VERDICT_SECONDS)
+        if verdicts is not None or not (seconds := self.verdicts.silent_seconds):
+            return verdicts
+        # The child is frozen, or a call holds the GIL. Waiting for the store causes neither. A short silence may only
+        # be a busy machine, so the child then counts as starting, and a sibling keeps the instance ready.
+        return Verdicts(BLOCKED, BLOCKED) if seconds > loop_watchdog.BLOCKED_SECONDS else Verdicts(not_ready=STARTING)
+
 
 class ChildProcesses:
     """The subject of a parent's probes. Creating the object makes the children record their metrics."""
 
-    def __init__(self, health: Callable[[], Health]) -> None:
-        self._health = health
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
         self._children: dict[int, _Child] = {}
         metrics.begin_recording()
 
     @contextmanager
     def forking(self, number: int) -> Iterator[None]:
         """Return a block in which the caller forks a child. It replaces an earlier child with the same number."""
-        child = _Child(_RemoteFunction(lambda: verdicts_of(self._health())), _RemoteFunction(metrics.collect))
+        child = _Child(_RemoteFunction(lambda: verdicts_of(self._runtime.health())), _RemoteFunction(metrics.collect))
         token = _forking_for.set(child)
         try:
             yield
@@ -105,13 +136,16 @@ class ChildProcesses:
 
     async def verdicts(self) -> Verdicts:
         """Return the verdicts on all children together."""
-        found = await asyncio.gather(*(child.verdicts.call() for child in self._children.copy().values()))
-        return combine(filter(None, found))
+        found = await asyncio.gather(*(child.ask() for child in self._children.copy().values()))
+        verdicts = combine(filter(None, found))
+        # The instance is in rotation now. Later children inherit this flag, so an outage does not keep them unready.
+        self._runtime.is_replacement |= not verdicts.not_ready
+        return verdicts
 
     async def metrics(self) -> list[Metric]:
         """Return the metrics of the running children, each with its number as a label."""
         children = self._children.copy()
-        found = await asyncio.gather(*(child.metrics.call() for child in children.values()))
+        found = await asyncio.gather(*(child.metrics.call(METRICS_SECONDS) for child in children.values()))
         return metrics.merge({number: families or [] for number, families in zip(children, found, strict=True)})
 
 

@@ -7,9 +7,6 @@ port, so a probe's response has only fixed words, and never the text of a proble
 from __future__ import annotations
 
 import asyncio
-import errno
-import re
-import socket
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -26,6 +23,7 @@ from recipes._runtime.event_loops.cross_thread import RemoteCall, post_unless_cl
 from recipes._runtime.event_loops.forking import Origin, keep, register_after_fork
 from recipes.service import metrics
 from recipes.service.health import Health, Verdicts, verdicts_of
+from recipes.service.probe_port import listen
 
 T = TypeVar("T")
 
@@ -69,35 +67,18 @@ async def call_on_daemon_thread(function: Callable[[], T]) -> T:
     return call.result()
 
 
-class ProbePortError(OSError):
-    """The port of the probes cannot be bound."""
-
-
 class ProbeServer:
-    """A context manager that serves the probes during its block.
-
-    Raises:
-        ValueError: The address is invalid.
-        ProbePortError: On entry, the port cannot be bound.
-    """
+    """A context manager that serves the probes during its block."""
 
     def __init__(self, address: int | str, subject: Subject) -> None:
         self._address = address
-        self._host, self._port = parse_address(address)
         routes: list[Any] = [("/(livez|readyz)", _ProbeHandler), ("/metrics", _MetricsHandler)]
         self._app = Application(routes, subject=subject, log_function=lambda _: None)
         self._origin = Origin()
         self._thread = ExitStack()
 
     def __enter__(self) -> Self:
-        try:
-            self._listener = _listen(self._host, self._port)
-        except OSError as error:
-            advice = "stop the program that uses it" if error.errno == errno.EADDRINUSE else "check the host"
-            # `create_server` appends the address in parentheses.
-            cause = str(error.strerror).partition(" (")[0]
-            message = f"cannot serve the probes at {self._address}: {cause}; {advice}, or choose another port"
-            raise ProbePortError(error.errno, message) from None
+        self._listener = listen(self._address)
         self._loop = self._thread.enter_context(temporary_loop("recipes-probes"))
         register_after_fork(self)
         self._server = run_blocking(self._start(), self._loop)
@@ -156,23 +137,3 @@ class _MetricsHandler(_Handler):
     async def get(self) -> None:
         families = await self.settings["subject"].metrics()
         self.write(generate_latest(metrics.Collector(lambda: families)))
-
-
-def _listen(host: str, port: int) -> socket.socket:
-    is_dual_stack = not host and socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if is_dual_stack or ":" in host else socket.AF_INET
-    listener = socket.create_server((host, port), family=family, dualstack_ipv6=is_dual_stack)
-    listener.setblocking(False)
-    return listener
-
-
-def parse_address(address: int | str) -> tuple[str, int]:
-    """Return the host, which is empty for all interfaces, and the port.
-
-    >>> parse_address(9464), parse_address(":9464"), parse_address("127.0.0.1:9464"), parse_address("[::1]:9464")
-    (('', 9464), ('', 9464), ('127.0.0.1', 9464), ('::1', 9464))
-    """
-    found = re.fullmatch(r"(?:(?:\[(?P<ipv6>.+)\]|(?P<host>[\w.-]*)):)?(?P<port>[0-9]+)", str(address))
-    if found is None or not 0 < int(found["port"]) < 2**16:
-        raise ValueError(f'probes={address!r}: expected a port such as 9464, or an address such as "127.0.0.1:9464"')
-    return found["ipv6"] or found["host"] or "", int(found["port"])

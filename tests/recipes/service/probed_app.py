@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from prometheus_client import Counter, make_asgi_app, make_wsgi_app
+from prometheus_client import Counter, Gauge, make_asgi_app, make_wsgi_app
 
 import recipes
 import recipes.sync
 from recipes.client import retry
-from recipes.service import loop_watchdog, store_poll
+from recipes.service import child_probes, loop_watchdog, store_poll
 
 KIND = os.environ["KIND"]
 PORT = int(os.environ["PORT"])
@@ -26,6 +26,8 @@ PROBES = os.environ["PROBES"]
 
 loop_watchdog.BLOCKED_SECONDS = 1.0
 store_poll.POLL_SECONDS = 0.1
+# A busy machine must not make a child look frozen.
+child_probes.VERDICT_SECONDS = child_probes.METRICS_SECONDS = 0.5 if Path("impatient").exists() else 60
 retry.backoff_seconds = lambda *_, **__: 0.2
 
 
@@ -38,9 +40,10 @@ svc = (recipes.sync if KIND in ("blocking", "gunicorn") else recipes).Service("s
 # Under uvicorn, the registration waits for the readiness endpoint, which in turn reports on the registration.
 check = "/health/ready" if KIND == "uvicorn" else "tcp"
 svc.register(address=f"127.0.0.1:{PORT}", check=check, drain=float(os.environ["DRAIN"]))
-if KIND not in ("uvicorn", "gunicorn"):
+if KIND not in ("uvicorn", "gunicorn") and not Path("no-settings").exists():
     svc.config("config/shop", Settings, default=Settings())
 orders = Counter("shop_orders", "Orders.")
+Gauge("shop_stock", "Stock.").set_function(lambda: 1 / (not Path("broken").exists()))
 
 
 @svc.task(timeout=60)

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 from prometheus_client import REGISTRY
+from tornado.web import RequestHandler
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, Service, UnavailableError
@@ -25,6 +26,7 @@ from recipes.service.child_probes import combine
 from recipes.service.health import BLOCKED, DRAINING, REFUSED, STARTING, Verdicts
 from recipes.service.metrics import Collector
 from recipes.testing import FaultProxy
+from tests.recipes.integrations import tornado_server
 from tests.recipes.service.probing import Scrape, get
 from tests.support.interceptor import Request, intercept
 from tests.support.platforms import needs_linux
@@ -166,6 +168,20 @@ async def test_check_that_reports_the_services_own_health_waits_for_the_permissi
         registrations.error = None
         await eventually(lambda: kv.get(KEY))
         await eventually(lambda: svc.health().ok and svc.health().ready)
+
+
+async def test_problem_of_a_check_that_always_gets_503_names_the_wait_for_the_listing(
+    svc: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Unavailable(RequestHandler):
+        def get(self) -> None:
+            self.set_status(200 if svc.health().ready else 503)
+
+    monkeypatch.setattr(health_check, "STARTING_SECONDS", 0)
+    async with tornado_server.serving([("/healthz", Unavailable)]) as address:
+        svc.register(address=address, check="/healthz", drain=0)
+        async with svc:
+            await eventually(lambda: any("name it /readyz" in one.remedy for one in svc.health().problems))
 
 
 async def test_process_that_starts_from_cached_settings_is_ready_during_the_outage(node, namespace, tmp_path) -> None:

@@ -34,11 +34,11 @@ class Instance:
         self.process = process
         self.url = f"http://127.0.0.1:{port}"
         self.has_probe_port = kind not in ("uvicorn", "gunicorn")
-        self._probes = f"http://{probes}" if self.has_probe_port else self.url
+        self.probes = f"http://{probes}" if self.has_probe_port else self.url
 
     async def probe(self, name: str) -> tuple[int, str]:
         assert self.process.poll() is None
-        return await get(self._probes + (f"/{name}z" if self.has_probe_port else f"/health/{name}"))
+        return await get(self.probes + (f"/{name}z" if self.has_probe_port else f"/health/{name}"))
 
     async def becomes(self, live: int, ready: int, reason: str = "") -> None:
         """Wait for these statuses, and for the reason in the body of a probe port."""
@@ -51,7 +51,7 @@ class Instance:
         await eventually(has_arrived)
 
     async def scrape(self) -> Scrape:
-        status, text = await get(f"{self._probes}/metrics")
+        status, text = await get(f"{self.probes}/metrics")
         return Scrape(text if status == 200 else "")
 
     async def reports(self, name: str, **labels: str) -> bool:
@@ -212,23 +212,48 @@ async def test_parent_reports_on_each_tornado_process_and_on_its_replacement(sit
     assert {number for number, _ in await start_times()} == {"0", "1"}
 
 
-@pytest.mark.parametrize("kind", ["gunicorn", pytest.param("uvicorn", marks=pytest.mark.release)])
+@pytest.mark.parametrize("kind", ["gunicorn", "tornado", pytest.param("uvicorn", marks=pytest.mark.release)])
 async def test_workers_that_are_replaced_during_an_outage_are_ready(site: Site, kind: str) -> None:
-    workers = 2 if kind == "uvicorn" else 1
+    workers = 1 if kind == "gunicorn" else 2
+    (site.directory / "no-settings").touch()
     instance = site.start(kind, f"--workers={workers}", user="root")
     await instance.becomes(200, 200)
     site.proxy.cut()
-    killed: set[str] = set()
-
-    async def kill_another() -> bool:
-        status, pid = await get(f"{instance.url}/pid")
-        if status == 200 and pid not in killed:
-            killed.add(pid)
-            os.kill(int(pid), signal.SIGKILL)
-        return len(killed) == workers
-
-    await eventually(kill_another)
+    original = []
+    for _ in range(workers):
+        # Stop each worker that has responded, so that another one gets the next request.
+        original.append(int((await get(f"{instance.url}/pid"))[1]))
+        os.kill(original[-1], signal.SIGSTOP)
+    for pid in original:
+        os.kill(pid, signal.SIGKILL)
+    assert int((await get(f"{instance.url}/pid"))[1]) not in original
     await instance.becomes(200, 200)
+
+
+async def test_parent_responds_beside_a_frozen_child_and_fails_a_scrape_with_a_broken_collector(site: Site) -> None:
+    (site.directory / "impatient").touch()
+    instance = site.start("tornado", user="root")
+    await instance.becomes(200, 200)
+    (site.directory / "broken").touch()
+
+    async def has_failed() -> bool:
+        return (await get(f"{instance.probes}/metrics"))[0] == 500
+
+    await eventually(has_failed)
+    (site.directory / "broken").unlink()
+
+    pid = int((await get(f"{instance.url}/pid"))[1])
+    os.kill(pid, signal.SIGSTOP)
+    await instance.becomes(503, 503, "event loop blocked")
+    await eventually(lambda: instance.reports("shop_stock"))
+    os.kill(pid, signal.SIGCONT)
+    await instance.becomes(200, 200)
+
+
+async def test_kvctl_serve_leaves_the_import_of_prometheus_client_to_the_application() -> None:
+    program = "import sys, recipes.ctl.sidecar.serve; sys.exit('prometheus_client' in sys.modules)"
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", program)
+    assert await process.wait() == 0
 
 
 async def test_rolling_deploy_stops_at_an_instance_that_may_not_register_and_fails_no_call(site: Site) -> None:
