@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import asynccontextmanager
 
 import httpx
@@ -14,6 +15,8 @@ from tornado.web import Application, RequestHandler
 from recipes import Service, sync
 from recipes.testing import tornado as tornado_testing
 from recipes.testing.plugin import kv_env, kv_service
+from tests.recipes.discovery.interception import paused_watches, round_trips, watching
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -67,6 +70,28 @@ async def test_instance_is_listed_exactly_during_the_block(kv_service, framework
             assert (await http.get("http://stock/")).text == "stock"
         assert not view.instances
         assert not stock.health().started
+
+
+@pytest.mark.asyncio
+async def test_block_begins_only_once_a_slow_view_has_the_instance(kv_service) -> None:
+    shop = Service("shop")
+    view = shop.discover("stock")
+    kv_service(shop)
+    stock, app = relay("stock", "tornado")
+    harness = kv_service(stock)
+
+    async def count_instances() -> int:
+        async with harness.aserve(app):
+            return len(view.instances)
+
+    async with shop:
+        await view.wait_for(lambda _: True, timeout=60)
+        await watching(shop.client)
+        with paused_watches(shop.client):
+            counting = asyncio.create_task(count_instances())
+            await eventually(lambda: shop.client.range("services/stock/", prefix=True))
+            await round_trips(shop.client)
+        assert await counting == 1
 
 
 def test_test_client_calls_a_served_blocking_service(kv_service) -> None:
