@@ -142,7 +142,7 @@ async def test_tutorial_code_blocks_and_commands_print_the_documented_output(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = ROOT / name
-    if "opentelemetry" in page.read_text():
+    if re.search(r"opentelemetry|svc\.metrics", page.read_text()):
         reset_providers(monkeypatch)
     names: dict[str, object] = {}
     async with EmbeddedNode() as node:
