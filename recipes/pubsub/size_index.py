@@ -20,9 +20,7 @@ SEGMENTS = 20
 """Segments that a limit is divided into."""
 
 
-async def measure(
-    client: Client, state: RetentionState, known: Iterable[Segment], keep_bytes: int, overhead_bytes: int = 0
-) -> list[Segment]:
+async def measure(client: Client, state: RetentionState, known: Iterable[Segment], keep_bytes: int) -> list[Segment]:
     """Return the size index, extended by the new messages.
 
     A first segment of size 0 stands for messages that are known to be beyond the limit.
@@ -32,12 +30,11 @@ async def measure(
         state: The topic's state.
         known: The recorded index.
         keep_bytes: The limit.
-        overhead_bytes: Added to the size of each message.
     """
     # Drop the segments that are already trimmed, and those with an offset above the revision of the record that holds
     # them. The latter are from before a reset of the store.
     segments = [one for one in known if state.floor_offset < one[0] < state.policy_revision]
-    sizes = await _read_sizes(client, state, segments[-1][0] if segments else 0, keep_bytes, overhead_bytes)
+    sizes = await _read_sizes(client, state, segments[-1][0] if segments else 0, keep_bytes)
     if sizes.total() >= keep_bytes:
         segments = [(min(sizes) - 1, 0)]
     for offset, size in sorted(sizes.items()):
@@ -47,27 +44,24 @@ async def measure(
     return segments
 
 
-def split(segments: Sequence[Segment], keep_bytes: int, *, at_most: bool) -> tuple[int, tuple[Segment, ...]]:
+def split(segments: Sequence[Segment], keep_bytes: int) -> tuple[int, tuple[Segment, ...]]:
     """Return the highest offset to trim, or 0, and the remaining segments. The newest always remains.
 
     >>> segments = [(1, 4), (2, 4), (3, 4)]
-    >>> split(segments, 6, at_most=False), split(segments, 6, at_most=True)
-    ((1, ((2, 4), (3, 4))), (2, ((3, 4),)))
+    >>> split(segments, 6)
+    (1, ((2, 4), (3, 4)))
     """
     total = sum(size for _, size in segments)
     through = 0
     for offset, size in segments[:-1]:
-        is_surplus = total > keep_bytes if at_most else total - size >= keep_bytes
-        if size and not is_surplus:
+        if size and total - size < keep_bytes:
             break
         through = offset
         total -= size
     return through, tuple(one for one in segments if one[0] > through)
 
 
-async def _read_sizes(
-    client: Client, state: RetentionState, after: int, enough_bytes: int, overhead_bytes: int
-) -> Counter[int]:
+async def _read_sizes(client: Client, state: RetentionState, after: int, enough_bytes: int) -> Counter[int]:
     """Return the bytes by offset of the newest messages after an offset. An empty message counts as one byte."""
     read = partial(client.range, state.keys.messages, prefix=True, sort_by="mod", descending=True)
     sizes: Counter[int] = Counter()
@@ -80,7 +74,7 @@ async def _read_sizes(
         items = [item for item in page if item.mod_revision > newest]
         for item in items:
             metadata = to_message(state.keys, item)._metadata
-            sizes[item.mod_revision] += max(1, len(item.value) + len(metadata) + overhead_bytes)
+            sizes[item.mod_revision] += max(1, len(item.value) + len(metadata))
         page_bytes = sum(len(item.raw_key) + len(item.value) for item in items)
         limit = min(PAGE_MESSAGES, 2 + PAGE_BYTES * len(items) // page_bytes) if items else 4 * limit
     return sizes

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from recipes._core.store_quota import store_quota
+from recipes._core.store_quota import store_space
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
@@ -112,7 +112,7 @@ async def _of_task_results(client: Client, namespace: str, queues: list[str]) ->
     kept = {queue: results for queue, results in (await read_task_results(client, queues)).items() if results.number}
     if not kept:
         return []
-    quota = await store_quota(client)
+    quota = (await store_space(client)).quota
     return [
         Growth(
             f"The results of queue {_named(namespace, queue)} take about {results.size_bytes / quota:.0%} of the quota",

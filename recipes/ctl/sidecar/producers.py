@@ -13,7 +13,7 @@ from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, CommandError,
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import OutcomeUnknownError, QueueFullError
 from recipes.jobs.queue.queue import Queue
-from recipes.pubsub.retention_policy import MESSAGES_KEPT
+from recipes.pubsub.retention_policy import DEFAULT
 from recipes.pubsub.topic import MESSAGE_BYTES_MAX, Topic
 
 
@@ -45,7 +45,7 @@ def publish(invocation: Invocation) -> None:
         most = whole_number("--keep-messages", flags.number("keep-messages"), least=0)
         if "keep-messages" not in flags.given:
             # Passing the library's default declares no limit, so the topic's recorded limits stay in effect.
-            most = MESSAGES_KEPT
+            most = DEFAULT
         size = whole_number("--keep-bytes", flags.number("keep-bytes"), least=0)
         topic = Topic(client, name, keep_messages=most or None, keep_bytes=size or None, keep_seconds=keep or None)
         key = flags.text("ordering-key") or None

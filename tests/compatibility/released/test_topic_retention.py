@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from recipes import TopicFullError
-from recipes.pubsub import handled_messages
+from recipes._core.backlogs import decision
 from recipes.pubsub.keys import TopicKeys
 from recipes.sync import Client, Service, Topic
 from recipes.testing import EmbeddedNode
@@ -41,7 +41,7 @@ def run_old_publisher(release: str, endpoint: str, keep_bytes: int = 0) -> str:
 
 
 def test_publisher_without_limits_respects_those_of_an_old_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handled_messages, "HANDLED_BYTES_MAX", 1)
+    monkeypatch.setattr(decision, "HANDLED_BYTES_MAX", 1)
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
         run_old_publisher(V0_6, node.endpoint)
         declared = kv.get(KEYS.policy).value

@@ -97,12 +97,12 @@ async def test_task_is_not_called_again_until_the_topic_has_room(kv: Client, new
     svc = new_service("shop")
     calls = []
     polls = []
-    wait_for_room = backpressure.wait_for_room
+    wait = backpressure.Refusal.wait
 
-    async def counting_polls(error: TopicFullError, may_wait: Callable[[], bool]) -> None:
-        await wait_for_room(error, lambda: polls.append(None) or may_wait())
+    async def counting_polls(refusal: backpressure.Refusal, may_wait: Callable[[], bool]) -> bool:
+        return await wait(refusal, lambda: polls.append(None) or may_wait())
 
-    monkeypatch.setattr("recipes._core.handlers.attempt.wait_for_room", counting_polls)
+    monkeypatch.setattr(backpressure.Refusal, "wait", counting_polls)
 
     @svc.task(max_tries=1)
     async def place() -> None:

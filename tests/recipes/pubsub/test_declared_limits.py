@@ -9,7 +9,8 @@ import pytest
 
 from recipes import Client, Service, Topic
 from recipes._core import metadata
-from recipes.pubsub import handled_messages, retention
+from recipes._core.backlogs import decision
+from recipes.pubsub import backlog_limit, retention
 from recipes.pubsub import overdue as _overdue
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import DEFAULT_POLICY, RetentionPolicy
@@ -29,7 +30,7 @@ KEYS = TopicKeys("orders")
 @pytest.fixture
 def eager_checks(monkeypatch):
     monkeypatch.setattr(retention, "TRIM_EVERY_MAX", 1)
-    monkeypatch.setattr(handled_messages, "HANDLED_BYTES_MAX", 100_000)
+    monkeypatch.setattr(decision, "HANDLED_BYTES_MAX", 100_000)
 
 
 @pytest.fixture
@@ -42,7 +43,7 @@ def svc(endpoint, namespace, monkeypatch):
 def no_early_checks(monkeypatch):
     """Remove the random head start by which a few publishers check retention with their first message."""
     monkeypatch.setattr(retention, "random", SimpleNamespace(randrange=lambda end: 0))
-    monkeypatch.setattr(handled_messages, "random", SimpleNamespace(random=lambda: 0))
+    monkeypatch.setattr(backlog_limit, "random", SimpleNamespace(random=lambda: 0))
 
 
 async def store_handled(kv: Client, value: bytes) -> None:

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from recipes import Client
-from recipes.pubsub import handled_messages
+from recipes._core.backlogs import decision
+from recipes._core.handlers import backpressure
 from recipes.service.topics.default_topic import DefaultTopic
 from tests.recipes.conftest import Connect
 from tests.recipes.lock_costs import Costs
@@ -19,9 +20,9 @@ pytestmark = pytest.mark.asyncio
 async def test_publisher_trims_messages_once_a_consumer_group_handles_them_without_polling(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handled_messages, "HANDLED_BYTES_MAX", 1)
-    monkeypatch.setattr(handled_messages, "RECHECK_SECONDS_MIN", 0.001)
-    monkeypatch.setattr(handled_messages, "RECHECK_SECONDS_MAX", 0.001)
+    monkeypatch.setattr(decision, "HANDLED_BYTES_MAX", 1)
+    monkeypatch.setattr(backpressure, "PATIENCE_SECONDS", 0.001)
+    monkeypatch.setattr(backpressure, "REVIEW_SECONDS", 0.001)
     publisher = await connect()
     topic = DefaultTopic(publisher, "events")
     for number in range(5):

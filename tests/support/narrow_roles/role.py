@@ -45,7 +45,7 @@ SIDES = {
     ),
     Side("topic", "publish"): (
         r"recipes\.pubsub\.topic:Topic\.(prepare_)?publish",
-        r"recipes\.pubsub\.(retention|handled_messages):",
+        r"recipes\.pubsub\.(retention|backlog_limit|handled_messages):",
     ),
     Side("topic", "broadcast"): (
         r"recipes\.pubsub\.subscriber:",

@@ -112,7 +112,7 @@ class SeriesAttempt(DeliveryAttempt[Any]):
             self._delivery = delivery
             self._handler = handler
             self.item = item
-            self._signal = StopSignal(self._runner.source)
+            self._signal = StopSignal(self._runner)
             self._began_at = time
             # Here, tracing only records metrics, because series are not used while spans are recorded.
             if self._is_traced:

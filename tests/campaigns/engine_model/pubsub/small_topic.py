@@ -10,7 +10,8 @@ from dataclasses import replace
 from typing import Any
 
 from recipes import TopicFullError
-from recipes.pubsub import retention, topic_capacity
+from recipes._core.backlogs import decision
+from recipes.pubsub import retention
 from tests.campaigns.engine_model.pubsub.ledger import Message
 from tests.campaigns.engine_model.pubsub.script import Burst, Downtime, Publish
 from tests.campaigns.engine_model.pubsub.simulation import PubSub
@@ -35,7 +36,7 @@ class SmallTopic(PubSub):
         return replace(script, release=replace(script.release, limits=None), steps=tuple(steps))
 
     async def set_up(self) -> None:
-        topic_capacity.BACKLOG_MAX = CAPACITY
+        decision.BACKLOG_MAX = CAPACITY
         retention.TRIM_EVERY_MAX = 1
         self._topic.may_delete = self._is_settled_everywhere
         await super().set_up()

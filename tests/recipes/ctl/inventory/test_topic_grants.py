@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from recipes import Client, ClientError, ConfigInvalidError, HotConfig, Service, Topic, TopicFullError
-from recipes._core.store_quota import store_quota
+from recipes._core.store_quota import store_space
 from recipes.ctl.inventory.service_grants import grants_for
 from recipes.ctl.inventory.topics import lost_by_group
 from recipes.pubsub.consumer_group import shard
@@ -174,7 +174,7 @@ async def test_publisher_role_trims_a_topic_without_groups_and_is_refused_by_a_f
         await grant(root, svc)
         await create_group(Topic(root, "purchases"))
         async with svc:
-            assert await store_quota(svc.client) == (await root.maintenance.status()).db_size_quota_bytes
+            assert (await store_space(svc.client)).quota == (await root.maintenance.status()).db_size_quota_bytes
             for number in range(2 * CAPACITY):
                 await svc.publish("views", payload(number))
             with pytest.raises(TopicFullError, match="group 'billing'"):

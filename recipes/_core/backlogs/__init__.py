@@ -1,0 +1,1 @@
+"""The one limit of all backlogs: the messages of topics, the jobs of queues, and dead letters."""

@@ -1,0 +1,97 @@
+"""What one client knows about the store's space and its backlogs, and when it has to ask again."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+from recipes._core.backlogs.decision import CROWDED_SHARE, SHORT_SHARE
+from recipes._core.backlogs.rings import RingSearch
+from recipes._core.handlers.backpressure import POLL_SECONDS, REVIEW_SECONDS
+from recipes._core.problems import ProblemReporter
+from recipes._core.stop_signal import Source
+from recipes._core.store_quota import StoreSpace, store_space
+from recipes.client.client import Client
+from recipes.client.core import Core
+from recipes.client.lease_clock import now
+from recipes.client.txn import Get
+
+CHECKS_PER_ROOM = 16
+"""A producer asks again when this fraction of the room that it last saw may have been used."""
+
+SAMPLE_BYTES = 64 * 1024
+"""A sample grows until it has this size, or a few dozen items of each key range."""
+
+
+@dataclass
+class BacklogState:
+    """What a client knows about one backlog. A program may create a ``Topic`` or a ``Queue`` for each write."""
+
+    # The last check found these. The refusal is the text of the error, or empty if the backlog has room.
+    refusal: str = ""
+    behind: Sequence[str] = ("",)
+    space: StoreSpace | None = None
+    checked_at: float = -math.inf
+    full_since: float = 0.0
+    # These describe the client's own writes.
+    items: int = 0
+    size: int = 0
+    written_at: float = -math.inf
+    checking: asyncio.Task[bool] | None = None
+    problem: ProblemReporter | None = None
+    rings: dict[Source, RingSearch] = field(default_factory=dict)
+
+
+class Gauge:
+    """The store's space, as one client last saw it.
+
+    Attributes:
+        credit: The bytes that may be written before the client asks again. It asks before its first write.
+        unchecked: The bytes that it has written since it asked.
+        revision: The revision of its last write. Those since ``asked_revision`` show how much other clients write.
+        recent: Keeps the recently checked states of ``backlogs`` alive.
+    """
+
+    def __init__(self) -> None:
+        self.space = StoreSpace()
+        self.is_crowded = False
+        self.credit = 0.0
+        self.unchecked = 0
+        self.revision = 0
+        self.asked_revision = 0
+        self.reclaim_at = -math.inf
+        self.backlogs: WeakValueDictionary[tuple[bytes, str], BacklogState] = WeakValueDictionary()
+        self.recent: dict[tuple[bytes, str], BacklogState] = {}
+        self._asked_at = -math.inf
+
+    async def ask(self, client: Client) -> None:
+        """Read the store's space, and renew the credit."""
+        if self.space.has_history:
+            # etcd updates its size only every 100 ms. In that time, a fast producer could fill a small store unseen.
+            share = self.unchecked / max(self.credit, self.space.quota * SHORT_SHARE * 4)
+            await asyncio.sleep(self._asked_at + POLL_SECONDS * min(1, share) - now())
+        space = self.space = await store_space(client)
+        free = space.quota * CROWDED_SHARE - space.used
+        self.is_crowded = free <= 0
+        self.credit = max(free / CHECKS_PER_ROOM, space.quota * SHORT_SHARE / 2)
+        self.unchecked = 0
+        self.asked_revision = self.revision = space.revision
+        self._asked_at = now()
+        self.recent = {key: one for key, one in self.recent.items() if now() < one.checked_at + 6 * REVIEW_SECONDS}
+
+
+gauges: WeakKeyDictionary[Core, Gauge] = WeakKeyDictionary()
+
+
+async def sample(client: Client, spans: Sequence[tuple[bytes, bytes]]) -> list[tuple[int, int]]:
+    """Return the number of keys in each key range, and their estimated size. The store does not report a size."""
+    for limit in (1, 4, 16, 64):
+        found = await client.txn(then=[Get(start, range_end=end, limit=limit) for start, end in spans])
+        pages = [found.range(index) for index in range(len(spans))]
+        sizes = [sum(len(item.raw_key) + len(item.value) for item in page) for page in pages]
+        if sum(sizes) >= SAMPLE_BYTES or not any(page.more for page in pages):
+            break
+    return [(page.count, page.count * size // max(1, len(page))) for page, size in zip(pages, sizes, strict=True)]

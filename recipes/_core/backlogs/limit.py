@@ -1,0 +1,210 @@
+"""Admits writes to a backlog, delays them, or refuses them. :mod:`~recipes._core.backlogs.decision` has the rule.
+
+A write is counted before it is sent. It needs a request only if the client's credit is spent, or the backlog is full.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
+from functools import partial
+
+from kvserver.proto.conventions import prefix_end
+from recipes._core.backlogs.decision import (
+    CROWDED_SHARE,
+    ITEM_OVERHEAD_BYTES,
+    Holding,
+    last_bytes,
+    limit_decision,
+)
+from recipes._core.backlogs.gauge import BacklogState, Gauge, gauges, sample
+from recipes._core.backlogs.rings import RingSearch
+from recipes._core.handlers.backpressure import PATIENCE_SECONDS, POLL_SECONDS, REVIEW_SECONDS, Refusal, refusals
+from recipes._core.stop_signal import Source, current_stop
+from recipes._runtime.event_loops.loop_bypass import to_loop
+from recipes._runtime.lifecycle import start_detached
+from recipes._runtime.loggers import get_logger
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes
+from recipes.client.lease_clock import now
+from recipes.errors import QueueFullError, RecipeError
+
+logger = get_logger(__name__)
+
+is_promised: ContextVar[bool] = ContextVar("recipes_promised_write", default=False)
+"""Whether the write was admitted before its database transaction committed. A refusal would now lose it."""
+
+reclaimers: list[Callable[[Client], Awaitable[int]]] = []
+"""Each deletes handled items of other backlogs, and returns their number. Topics add theirs."""
+
+
+class BacklogLimit:
+    """The limit of a queue, or of a group's dead letters. Topics have a subclass.
+
+    Args:
+        subject: What an error calls the backlog.
+        waiters: The prefix of the keys of waiting handlers, which also identifies the backlog.
+        prefixes: Where its items are.
+        dead: Where its dead letters are.
+    """
+
+    _error = QueueFullError
+
+    def __init__(
+        self, client: Client, subject: str, waiters: str, prefixes: Sequence[str] = (), dead: Sequence[str] = ()
+    ) -> None:
+        self.gauge = gauges.get(client._core) or gauges.setdefault(client._core, Gauge())
+        self.waiters = waiters
+        self._state = self.gauge.backlogs.setdefault((client.namespace, waiters), BacklogState())
+        self._client = client
+        self._subject = subject
+        self._prefixes = prefixes
+        self._dead = dead
+
+    def admits(self, items: int, size: int, *, force: bool = False) -> bool:
+        """Count a write, unless the caller has to call :meth:`admit` first. This is a hot path."""
+        gauge = self.gauge
+        state = self._state
+        cost = size + items * ITEM_OVERHEAD_BYTES
+        # Each revision since the last check may be a write like this one, by another producer.
+        is_spent = gauge.unchecked >= gauge.credit or (gauge.revision - gauge.asked_revision) * cost > gauge.credit
+        is_stale = gauge.is_crowded and state.space is not gauge.space
+        if (is_spent or is_stale or state.refusal) and not force:
+            return False
+        gauge.unchecked += cost
+        state.items += items
+        state.size += size
+        state.written_at = now()
+        if (signal := current_stop.get()) is not None:
+            signal.has_written = True
+        return True
+
+    async def admit(
+        self,
+        items: int,
+        size: int,
+        timeout: float | None,
+        is_duplicate: Callable[[], Awaitable[object]] | None = None,
+        *,
+        waits: bool = True,
+    ) -> float:
+        """Count a write once there is room, and return the seconds that are left for it. Raises ``QueueFullError``.
+
+        Args:
+            is_duplicate: Returns whether the items are stored already. A repetition needs no room.
+            waits: Whether to give the consumers a moment to catch up. A handler that has written waits without limit.
+        """
+        await to_loop()
+        began = now()
+        seconds = self._client._core.config.timeout_seconds if timeout is None else timeout
+        signal = current_stop.get()
+        source = None if signal is None or signal.runner is None else signal.runner.source
+        is_refused = partial(self._is_refused, source, size + items * ITEM_OVERHEAD_BYTES, seconds / 2)
+        if not is_promised.get() and await is_refused() and not (is_duplicate and await is_duplicate()):
+            state = self._state
+
+            def is_patient() -> bool:
+                return waits and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 2)
+
+            refusal = Refusal(asyncio.get_running_loop(), is_refused)
+            has_written = signal is None or signal.has_written
+            if signal is None or signal.runner is None:
+                has_room = await refusal.wait(is_patient)
+            else:
+                stays = waits and has_written and timeout is None
+                has_room = await signal.runner.wait_in_place(signal, refusal, is_patient, stays=stays)
+            if not has_room:
+                refusal.written_at = state.written_at if has_written else -math.inf
+                raise self._refuse(refusal)
+        self.admits(items, size, force=True)
+        return max(seconds / 2, seconds - (now() - began))
+
+    def _refuse(self, refusal: Refusal) -> QueueFullError:
+        error = self._error(self._state.refusal)
+        refusals[error] = refusal
+        return error
+
+    async def _is_refused(self, source: Source | None, cost: int, seconds: float) -> bool:
+        """Return whether the caller may not write. Wait at most ``seconds`` for a check, and else use the last one.
+
+        Raises:
+            QueueFullError: the caller is part of a ring that has no room left. It has to fail, or the ring would hang.
+        """
+        gauge = self.gauge
+        state = self._state
+        deadline = now() + seconds
+        interval = POLL_SECONDS if now() < state.full_since + PATIENCE_SECONDS else PATIENCE_SECONDS
+        is_due = (gauge.revision - gauge.asked_revision) * cost > gauge.credit
+        is_due |= bool(state.refusal) and now() >= state.checked_at + interval
+        is_stale = gauge.is_crowded and state.space is not gauge.space
+        while is_due or is_stale or gauge.unchecked >= gauge.credit:
+            if not await self._refresh(deadline, asks=is_due):
+                break
+            is_due = is_stale = False
+        if not state.refusal or source is None:
+            return bool(state.refusal)
+        search = state.rings.setdefault(source, RingSearch())
+        if not await search.finds_ring(self._client, source, self.waiters, state.behind):
+            return bool(state.refusal)
+        if gauge.space.used < last_bytes(gauge.space):
+            return False
+        if now() > max(state.full_since, state.written_at) + REVIEW_SECONDS:
+            raise self._refuse(Refusal(asyncio.get_running_loop(), partial(self._is_refused, source, cost, seconds)))
+        return True
+
+    async def _refresh(self, deadline: float, *, asks: bool, always: bool = False) -> bool:
+        """Join the check in flight, or start one. Return whether it has succeeded by the deadline."""
+        task = self._state.checking
+        if task is None or task.done() or task.get_loop() is not asyncio.get_running_loop():
+            task = self._state.checking = start_detached(self._ask_and_check(asks, always), name="recipes-backlog")
+            self._client._core.unfinished.adopt(task, idle=True)
+        await asyncio.wait([task], timeout=max(0, deadline - now()))
+        return task.done() and not task.cancelled() and task.result()
+
+    async def _ask_and_check(self, asks: bool, always: bool) -> bool:
+        gauge = self.gauge
+        try:
+            if asks or gauge.unchecked >= gauge.credit:
+                await gauge.ask(self._client)
+            if always or gauge.is_crowded or self._state.refusal:
+                await self._check()
+            if self._state.refusal and gauge.is_crowded and now() >= gauge.reclaim_at:
+                gauge.reclaim_at = now() + REVIEW_SECONDS
+                if sum([await reclaim(self._client) for reclaim in reclaimers]):
+                    gauge.reclaim_at = now()
+                    await gauge.ask(self._client)
+                    await self._check()
+        except (RecipeError, RuntimeError) as error:
+            # If the store is unreachable, the role is too narrow or the client is closed, the write itself says so.
+            logger.debug("%s: its backlog could not be checked: %s", self._subject, error)
+            return False
+        return True
+
+    async def _check(self) -> None:
+        """Read the backlog, and conclude whether it is full."""
+        state = self._state
+        starts = [to_bytes(prefix) for prefix in (*self._prefixes, *self._dead)]
+        found = await sample(self._client, [(start, prefix_end(start)) for start in starts])
+        waiting, dead = found[: len(self._prefixes)], found[len(self._prefixes) :]
+        items = sum(count for count, _ in waiting)
+        # The sample has the oldest jobs, so this producer's newer ones may be larger.
+        item_bytes = max(sum(size for _, size in waiting) // max(1, items), state.size // max(1, state.items))
+        held = Holding(items, item_bytes, sum(size + count * ITEM_OVERHEAD_BYTES for count, size in dead))
+        self._conclude(
+            f"{self._subject} is full, so nothing was stored: it has {items:,} jobs and "
+            f"{sum(count for count, _ in dead):,} dead letters, and the store is over {CROWDED_SHARE:.0%} full; start "
+            "or add workers, delete dead letters, or give the store more space"
+            if items >= limit_decision(self.gauge.space, held).capacity
+            else ""
+        )
+
+    def _conclude(self, refusal: str) -> None:
+        state = self._state
+        if refusal and not state.refusal:
+            state.full_since = now()
+        state.refusal = refusal
+        state.space = self.gauge.space
+        state.checked_at = now()
+        self.gauge.recent[self._client.namespace, self.waiters] = state
