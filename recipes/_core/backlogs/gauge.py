@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from recipes._core.backlogs.decision import CROWDED_SHARE, SHORT_SHARE
 from recipes._core.backlogs.rings import RingSearch
-from recipes._core.handlers.backpressure import POLL_SECONDS, REVIEW_SECONDS
+from recipes._core.handlers.backpressure import POLL_SECONDS
 from recipes._core.problems import ProblemReporter
 from recipes._core.stop_signal import Source
 from recipes._core.store_quota import StoreSpace, store_space
@@ -22,8 +22,11 @@ from recipes.client.txn import Get
 CHECKS_PER_ROOM = 16
 """A producer asks again when this fraction of the room that it last saw may have been used."""
 
-SAMPLE_BYTES = 64 * 1024
-"""A sample grows until it has this size, or a few dozen items of each key range."""
+PROBLEM_SECONDS = 60.0
+"""How long a backlog's state and its problem outlast the last check. An idle producer does not check."""
+
+SAMPLE_BYTES = 256 * 1024
+"""A sample grows until it has this size, or about a hundred items of each key range."""
 
 
 @dataclass
@@ -49,7 +52,7 @@ class Gauge:
     """The store's space, as one client last saw it.
 
     Attributes:
-        credit: The bytes that may be written before the client asks again. It asks before its first write.
+        credit: The bytes that may be written before the client asks again. It is 0 until it has asked.
         unchecked: The bytes that it has written since it asked.
         revision: The revision of its last write. Those since ``asked_revision`` show how much other clients write.
         recent: Keeps the recently checked states of ``backlogs`` alive.
@@ -59,7 +62,7 @@ class Gauge:
         self.space = StoreSpace()
         self.is_crowded = False
         self.credit = 0.0
-        self.unchecked = 0
+        self.unchecked = 0.0
         self.revision = 0
         self.asked_revision = 0
         self.reclaim_at = -math.inf
@@ -80,7 +83,7 @@ class Gauge:
         self.unchecked = 0
         self.asked_revision = self.revision = space.revision
         self._asked_at = now()
-        self.recent = {key: one for key, one in self.recent.items() if now() < one.checked_at + 6 * REVIEW_SECONDS}
+        self.recent = {key: one for key, one in self.recent.items() if now() < one.checked_at + PROBLEM_SECONDS}
 
 
 gauges: WeakKeyDictionary[Core, Gauge] = WeakKeyDictionary()
@@ -88,7 +91,7 @@ gauges: WeakKeyDictionary[Core, Gauge] = WeakKeyDictionary()
 
 async def sample(client: Client, spans: Sequence[tuple[bytes, bytes]]) -> list[tuple[int, int]]:
     """Return the number of keys in each key range, and their estimated size. The store does not report a size."""
-    for limit in (1, 4, 16, 64):
+    for limit in (1, 5, 25, 125):
         found = await client.txn(then=[Get(start, range_end=end, limit=limit) for start, end in spans])
         pages = [found.range(index) for index in range(len(spans))]
         sizes = [sum(len(item.raw_key) + len(item.value) for item in page) for page in pages]

@@ -51,6 +51,8 @@ class BacklogLimit:
     """
 
     _error = QueueFullError
+    _first_credit = 0
+    """The bytes that a new client may write before it first asks. Without a mark of its own, a backlog allows none."""
 
     def __init__(
         self, client: Client, subject: str, waiters: str, prefixes: Sequence[str] = (), dead: Sequence[str] = ()
@@ -69,7 +71,9 @@ class BacklogLimit:
         state = self._state
         cost = size + items * ITEM_OVERHEAD_BYTES
         # Each revision since the last check may be a write like this one, by another producer.
-        is_spent = gauge.unchecked >= gauge.credit or (gauge.revision - gauge.asked_revision) * cost > gauge.credit
+        written = (gauge.revision - gauge.asked_revision) * cost if gauge.credit else cost
+        credit = gauge.credit or self._first_credit
+        is_spent = gauge.unchecked >= credit or written > credit
         is_stale = gauge.is_crowded and state.space is not gauge.space
         if (is_spent or is_stale or state.refusal) and not force:
             return False
@@ -140,47 +144,59 @@ class BacklogLimit:
         is_due |= bool(state.refusal) and now() >= state.checked_at + interval
         is_stale = gauge.is_crowded and state.space is not gauge.space
         while is_due or is_stale or gauge.unchecked >= gauge.credit:
-            if not await self._refresh(deadline, asks=is_due):
+            if not await self.refresh(deadline, asks=is_due):
                 break
             is_due = is_stale = False
         if not state.refusal or source is None:
             return bool(state.refusal)
         search = state.rings.setdefault(source, RingSearch())
-        if not await search.finds_ring(self._client, source, self.waiters, state.behind):
-            return bool(state.refusal)
+        is_ring = search.is_ring(source, [(self._client.namespace, self.waiters, group) for group in state.behind])
+        if search.task is None or search.task.done():
+            search.task = self._start(partial(search.run, self._client, source, self.waiters))
+        if not is_ring:
+            return True
         if gauge.space.used < last_bytes(gauge.space):
             return False
         if now() > max(state.full_since, state.written_at) + REVIEW_SECONDS:
             raise self._refuse(Refusal(asyncio.get_running_loop(), partial(self._is_refused, source, cost, seconds)))
         return True
 
-    async def _refresh(self, deadline: float, *, asks: bool, always: bool = False) -> bool:
+    def _start(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[bool]:
+        """Start a task that ends with the client, and whose result is whether it has succeeded."""
+
+        async def run() -> bool:
+            try:
+                await work()
+            except (RecipeError, RuntimeError, TimeoutError, StopAsyncIteration) as error:
+                # If the store is unreachable, the role is too narrow or the client is closed, the next write says so.
+                logger.debug("%s: its backlog could not be checked: %s", self._subject, error)
+                return False
+            return True
+
+        task = start_detached(run(), name="recipes-backlog", log_failure=False)
+        self._client._core.unfinished.adopt(task, idle=True)
+        return task
+
+    async def refresh(self, deadline: float, *, asks: bool = True, always: bool = False) -> bool:
         """Join the check in flight, or start one. Return whether it has succeeded by the deadline."""
+        await to_loop()
         task = self._state.checking
         if task is None or task.done() or task.get_loop() is not asyncio.get_running_loop():
-            task = self._state.checking = start_detached(self._ask_and_check(asks, always), name="recipes-backlog")
-            self._client._core.unfinished.adopt(task, idle=True)
+            task = self._state.checking = self._start(partial(self._ask_and_check, asks, always))
         await asyncio.wait([task], timeout=max(0, deadline - now()))
         return task.done() and not task.cancelled() and task.result()
 
-    async def _ask_and_check(self, asks: bool, always: bool) -> bool:
+    async def _ask_and_check(self, asks: bool, always: bool) -> None:
         gauge = self.gauge
-        try:
-            if asks or gauge.unchecked >= gauge.credit:
-                await gauge.ask(self._client)
-            if always or gauge.is_crowded or self._state.refusal:
-                await self._check()
-            if self._state.refusal and gauge.is_crowded and now() >= gauge.reclaim_at:
-                gauge.reclaim_at = now() + REVIEW_SECONDS
-                if sum([await reclaim(self._client) for reclaim in reclaimers]):
-                    gauge.reclaim_at = now()
-                    await gauge.ask(self._client)
-                    await self._check()
-        except (RecipeError, RuntimeError) as error:
-            # If the store is unreachable, the role is too narrow or the client is closed, the write itself says so.
-            logger.debug("%s: its backlog could not be checked: %s", self._subject, error)
-            return False
-        return True
+        if asks or gauge.unchecked >= gauge.credit:
+            await gauge.ask(self._client)
+        if always or gauge.is_crowded or self._state.refusal:
+            await self._check()
+        if self._state.refusal and gauge.is_crowded and now() >= gauge.reclaim_at:
+            gauge.reclaim_at = now() + REVIEW_SECONDS
+            if sum([await reclaim(self._client) for reclaim in reclaimers]):
+                gauge.reclaim_at = now()
+                await self._ask_and_check(True, True)
 
     async def _check(self) -> None:
         """Read the backlog, and conclude whether it is full."""

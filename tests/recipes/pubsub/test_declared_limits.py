@@ -56,8 +56,8 @@ async def store_handled(kv: Client, value: bytes) -> None:
 
 
 @pytest.mark.usefixtures("eager_checks")
-@pytest.mark.parametrize(("size", "kept"), [(10, 31), (9_700, 5)])
-async def test_handled_messages_are_trimmed_by_their_real_sizes(kv: Client, size, kept):
+@pytest.mark.parametrize(("size", "kept"), [(10, 31), (9_700, 8)])
+async def test_handled_messages_are_trimmed_by_their_mean_size(kv: Client, size, kept):
     await store_handled(kv, bytes(size))
     await DefaultTopic(kv, "orders").publish(bytes(50_000))
     assert (await read_state(kv, KEYS)).messages == kept
