@@ -83,7 +83,7 @@ def limit_decision(space: StoreSpace, held: Holding) -> Decision:
     dead_items = held.dead_bytes // cost if space.used >= space.quota * CEILING_SHARE else 0
     others = space.used - (held.items + dead_items) * cost
     awaits_group = not (held.has_groups or held.was_trimmed)
-    end = last_bytes(space) if awaits_group else space.quota * CROWDED_SHARE
+    end = above_ceiling(space, thirds=1) if awaits_group else space.quota * CROWDED_SHARE
     room = max(end - others, short_bytes(space))
     if held.messages_kept is None:
         return Decision(max(1, int(room // cost)) - dead_items)
@@ -125,6 +125,7 @@ def handled_bytes(space: StoreSpace) -> int:
     return min(HANDLED_BYTES_MAX, int(space.quota * HANDLED_SHARE))
 
 
-def last_bytes(space: StoreSpace) -> float:
-    """Return how far the store may fill if the alternative is a deadlock or a loss: halfway from ceiling to end."""
-    return space.quota * (CEILING_SHARE + (1 if space.has_history else SPACE_GROWTH_SHARE)) / 2
+def above_ceiling(space: StoreSpace, thirds: int) -> float:
+    """Return a size between the ceiling and where writes fail. That space goes to what would else be lost, or hang."""
+    end = 1 if space.has_history else SPACE_GROWTH_SHARE
+    return space.quota * (CEILING_SHARE + (end - CEILING_SHARE) * thirds / 3)

@@ -16,7 +16,7 @@ from recipes._core.backlogs.decision import (
     CROWDED_SHARE,
     ITEM_OVERHEAD_BYTES,
     Holding,
-    last_bytes,
+    above_ceiling,
     limit_decision,
 )
 from recipes._core.backlogs.gauge import BacklogState, Gauge, gauges, sample
@@ -80,10 +80,14 @@ class BacklogLimit:
         gauge.unchecked += cost
         state.items += items
         state.size += size
-        state.written_at = now()
+        return True
+
+    def wrote(self, revision: int) -> None:
+        """Note that a write has succeeded, at or after a revision. This is a hot path."""
+        self.gauge.revision = revision
+        self._state.written_at = now()
         if (signal := current_stop.get()) is not None:
             signal.has_written = True
-        return True
 
     async def admit(
         self,
@@ -113,17 +117,17 @@ class BacklogLimit:
                 return waits and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 2)
 
             refusal = Refusal(asyncio.get_running_loop(), is_refused)
-            has_written = signal is None or signal.has_written
             if signal is None or signal.runner is None:
                 has_room = await refusal.wait(is_patient)
             else:
-                stays = waits and has_written and timeout is None
+                stays = waits and timeout is None
                 has_room = await signal.runner.wait_in_place(signal, refusal, is_patient, stays=stays)
             if not has_room:
-                refusal.written_at = state.written_at if has_written else -math.inf
+                refusal.written_at = state.written_at if signal is None or signal.has_written else -math.inf
                 raise self._refuse(refusal)
         self.admits(items, size, force=True)
-        return max(seconds / 2, seconds - (now() - began))
+        # There are only two results, because concurrent puts share a txn only if their timeouts are equal.
+        return seconds if now() < began + seconds / 10 else seconds / 2
 
     def _refuse(self, refusal: Refusal) -> QueueFullError:
         error = self._error(self._state.refusal)
@@ -155,7 +159,7 @@ class BacklogLimit:
             search.task = self._start(partial(search.run, self._client, source, self.waiters))
         if not is_ring:
             return True
-        if gauge.space.used < last_bytes(gauge.space):
+        if gauge.space.used < above_ceiling(gauge.space, thirds=2):
             return False
         if now() > max(state.full_since, state.written_at) + REVIEW_SECONDS:
             raise self._refuse(Refusal(asyncio.get_running_loop(), partial(self._is_refused, source, cost, seconds)))

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
+import pytest_asyncio
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, OutcomeUnknownError, Queue
@@ -21,6 +22,13 @@ from tests.recipes.unreliable import Deliver, lose_response
 __all__ = ["meter"]
 
 pytestmark = pytest.mark.asyncio
+
+
+@pytest_asyncio.fixture(autouse=True)
+async def _has_asked_for_space(kv: Client) -> None:
+    """A client asks how full the store is before its first put. These tests are about the puts themselves."""
+    await Queue(kv, "other")._store.limit.gauge.ask(kv)
+
 
 TEXTS = ["to ada", "to bob", "to eve"]
 

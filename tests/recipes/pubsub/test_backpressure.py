@@ -11,6 +11,7 @@ import pytest
 
 from recipes import Client, Queue, Service, Topic, TopicFullError, sync
 from recipes._core.handlers import backpressure
+from recipes._core.handlers.attempt import Attempt
 from recipes.pubsub.consumer_group.admin.steering import skip_message
 from recipes.pubsub.keys import TopicKeys
 from tests.recipes.pubsub.groups import commit_prepared, take
@@ -268,3 +269,105 @@ async def test_refusal_in_the_body_of_a_delivery_or_a_job_uses_no_attempt(kv: Cl
             with pytest.raises(TopicFullError):
                 async with await anext(source):
                     await orders.publish("refused")
+
+
+@pytest.mark.parametrize("style", ["task", "plain task", "subscriber", "cron"])
+async def test_handler_whose_output_exceeds_a_topic_waits_where_it_is(kv: Client, new_service, style: str) -> None:
+    topic = Topic(kv, "orders")
+    await create_group(topic)
+    svc = new_service("shop", concurrency=1)
+    loop = asyncio.get_running_loop()
+    starts = []
+    ran = asyncio.Event()
+
+    async def fan_out() -> None:
+        starts.append(style)
+        for number in range(2 * CAPACITY if len(starts) == 1 else 0):
+            await svc.publish("orders", payload(number))
+
+    def plain() -> None:
+        asyncio.run_coroutine_threadsafe(fan_out(), loop).result()
+
+    async def on_import(text: str) -> None:
+        await fan_out()
+
+    @svc.task
+    async def other() -> None:
+        ran.set()
+
+    task = svc.task(name="import", max_tries=1)(
+        plain if style == "plain task" else fan_out if style == "task" else on_import
+    )
+    svc.subscribe("imports", max_tries=1)(on_import)
+    if style == "cron":
+        svc.cron(1, name="nightly")(fan_out)
+    async with svc:
+        if style != "cron":
+            await (svc.publish("imports", "file") if style == "subscriber" else task.enqueue())
+        await eventually(lambda: kv.get(TopicKeys("orders").full))
+        await other.enqueue()
+        await eventually(ran.is_set)
+        async with topic.consume("billing") as member:
+            assert sorted(await take(member, 2 * CAPACITY)) == list(range(2 * CAPACITY))
+    assert style == "cron" or starts == [style]
+
+
+async def test_wait_for_room_does_not_count_towards_the_timeout(kv: Client, monkeypatch) -> None:
+    topic, waiting = await full_topic(kv)
+    timers = []
+    monkeypatch.setattr(Attempt, "_start_timeout", lambda attempt, seconds: timers.append(attempt))
+    queue = Queue(kv, "carts", max_tries=1)
+    await queue.put("first")
+    done = asyncio.Event()
+
+    async def place(job: object) -> None:
+        await Topic(kv, "audit").publish("placing")
+        await topic.publish("placed")
+        done.set()
+
+    monkeypatch.setattr(Attempt, "_after", lambda attempt, seconds, callback: timers.append(seconds))
+    worker = asyncio.create_task(queue.run(place, timeout=600))
+    await eventually(lambda: timers and timers[0]._pauses)
+    timers[0]._end_timeout()
+    await make_room(topic, waiting)
+    await eventually(done.is_set)
+    assert timers[1] > 0
+    queue.stop()
+    await worker
+
+
+async def test_handler_that_cannot_wait_and_has_filled_the_topic_uses_its_attempts(kv: Client, new_service) -> None:
+    await create_group(Topic(kv, "orders"))
+    svc = new_service("shop")
+
+    @svc.task(name="import", max_tries=1)
+    async def import_file() -> None:
+        while True:
+            await svc.publish("orders", payload(0), timeout=60)
+
+    async with svc:
+        await import_file.enqueue()
+        await eventually(Queue(kv, "import").dead_letters)
+
+
+async def test_ring_of_full_topics_drains(kv: Client, new_service) -> None:
+    finished = []
+    names = ["orders", "payments", "parcels"]
+    services = [new_service(name) for name in names]
+
+    def answer(svc: Service, target: str) -> Callable:
+        async def handle(text: str) -> None:
+            if text == "answer":
+                finished.append(text)
+            else:
+                await svc.publish(target, "answer")
+
+        return handle
+
+    accepted = 0
+    for svc, name, target in zip(services, names, [*names[1:], names[0]], strict=True):
+        svc.subscribe(name)(answer(svc, target))
+        await create_group(Topic(kv, name), name)
+        accepted += await fill(Topic(kv, name))
+    async with services[0], services[1], services[2]:
+        await eventually(lambda: len(finished) == accepted)

@@ -1,0 +1,1 @@
+"""Tests of the one limit of topics, queues and dead letters."""

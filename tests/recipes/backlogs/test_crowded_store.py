@@ -1,0 +1,223 @@
+"""Backlogs in a store that is really nearly full."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+
+import pytest
+import pytest_asyncio
+
+from recipes import Client, ConfigStore, Lock, Queue, QueueFullError, Service, Topic
+from recipes._core.backlogs import limit
+from recipes._core.backlogs.limit import is_promised
+from recipes._core.store_quota import store_space
+from recipes.jobs.queue.debounce import put_debounced
+from recipes.jobs.queue.txn_writes import QueueWrites, check_acceptance
+from tests.recipes.backlogs.stores import fill_to, shorten_waits, until_refused
+from tests.recipes.lock_costs import Costs
+from tests.recipes.pubsub.groups import take
+from tests.recipes.pubsub.small_topics import create_group
+from tests.support.clock import NEVER
+from tests.support.etcd import GenuineEtcd, newest
+from tests.support.processes import NodeProcess
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
+
+QUOTA_BYTES = 8 * 2**20
+ARGS = ["--unsafe-no-fsync", "--quota-backend-bytes", str(QUOTA_BYTES)]
+SMALL = "1".ljust(2100)
+LARGE = "1".ljust(40_000)
+
+
+@pytest.fixture(scope="module")
+def endpoint() -> Iterator[str]:
+    with NodeProcess(args=ARGS) as server:
+        yield server.endpoint
+
+
+@pytest_asyncio.fixture
+async def kv(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:
+    shorten_waits(monkeypatch, patience=0)
+    async with Client(endpoint, timeout=60) as client:
+        await client.delete(b"\0", range_end=b"\0")
+        yield client
+
+
+async def used_share(kv: Client) -> float:
+    return (await store_space(kv)).used / QUOTA_BYTES
+
+
+async def full_queue(kv: Client) -> Queue:
+    await fill_to(kv, 0.81)
+    queue = Queue(kv, "mail")
+    await queue.put(SMALL, id="first")
+    await until_refused(lambda _: queue.put(SMALL))
+    return queue
+
+
+@pytest.mark.parametrize("kind", ["kvserver", "etcd"])
+async def test_twenty_stuck_backlogs_stop_no_lock(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    shorten_waits(monkeypatch, patience=0)
+    with GenuineEtcd(release=newest(), args=ARGS) if kind == "etcd" else NodeProcess(args=ARGS) as server:
+        async with Client(server.endpoint, timeout=60) as kv:
+            for number in range(10):
+                topic = Topic(kv, f"topic{number}")
+                await create_group(topic)
+                assert await until_refused(lambda _, topic=topic: topic.publish_many([SMALL] * 3))
+                assert await until_refused(lambda _, name=f"queue{number}": Queue(kv, name).put_many([SMALL] * 3))
+            async with Lock(kv, "locks/report"):
+                await ConfigStore(kv, "config/shop").publish({"hosts": ["a" * 100] * 100})
+            assert not await kv.maintenance.alarms()
+
+
+async def test_kvserver_reports_live_data_without_history(kv: Client) -> None:
+    await fill_to(kv, 0.3)
+    assert await used_share(kv) == pytest.approx(0.3, abs=0.01)
+    await kv.delete("ballast/", prefix=True)
+    assert await used_share(kv) < 0.01
+
+
+async def test_every_way_to_enqueue_is_refused_until_the_advice_is_followed(kv: Client, endpoint: str) -> None:
+    queue = await full_queue(kv)
+    relay = await QueueWrites.begin(queue)
+    async with Client(endpoint, timeout=60) as new:
+        writes = [
+            partial(queue.put, SMALL),
+            partial(queue.put, SMALL, id="other", delay=60),
+            partial(queue.prepare_put, SMALL),
+            partial(Queue(new, "mail").put, "x"),
+            partial(Queue(kv, "mail", max_items=10**6).put, SMALL),
+            partial(put_debounced, queue._store, "key", b"x"),
+            partial(check_acceptance, queue, b"x"),
+            partial(relay.add, b"x", "row", {}, 100, 0),
+        ]
+        for write in writes:
+            with pytest.raises(QueueFullError, match=r"queue 'mail' is full.*start or add workers"):
+                await write()
+        while await queue.pop():
+            pass
+        for write in writes:
+            await write()
+
+
+async def test_full_queue_accepts_a_repetition_and_a_promised_job(kv: Client) -> None:
+    queue = await full_queue(kv)
+    before = (await queue.stats()).ready
+    assert await queue.put(SMALL, id="first") == "first"
+    is_promised.set(True)
+    await queue.put(SMALL)
+    assert (await queue.stats()).ready == before + 1
+
+
+async def test_queue_whose_old_jobs_are_small_is_judged_by_its_new_ones(kv: Client) -> None:
+    await fill_to(kv, 0.81)
+    queue = Queue(kv, "mail")
+    await queue.put_many(["x"] * 5)
+    assert await until_refused(lambda _: queue.put(LARGE)) <= 2
+
+
+async def test_many_producers_that_write_little_do_not_overshoot(kv: Client, endpoint: str) -> None:
+    await fill_to(kv, 0.5)
+    clients = [Client(endpoint, timeout=60) for _ in range(30)]
+    await until_refused(lambda number: Queue(clients[number % 30], "mail").put(SMALL * 4))
+    await asyncio.gather(*(client.close() for client in clients))
+    assert 0.8 <= await used_share(kv) < 0.81
+
+
+async def test_put_takes_one_request_between_two_checks(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put("first")
+    costs = Costs(monkeypatch, kv)
+    for _ in range(20):
+        await queue.put("x")
+    assert (costs.requests["Txn"], costs.requests["Status"]) == (20, 0)
+
+
+async def test_backlog_that_is_being_read_is_not_refused(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limit, "PATIENCE_SECONDS", NEVER)
+    await fill_to(kv, 0.82)
+    topic = Topic(kv, "orders")
+    async with topic.consume("billing") as member:
+        reading = asyncio.create_task(take(member, 40))
+        for _ in range(40):
+            await topic.publish(SMALL)
+        await reading
+
+
+async def test_handled_messages_of_an_idle_topic_go_before_a_job_is_refused(kv: Client, endpoint: str) -> None:
+    async with Client(endpoint, timeout=60) as gone:
+        topic = Topic(gone, "orders")
+        async with topic.consume("billing") as member:
+            for _ in range(50):
+                await topic.publish(LARGE)
+            await take(member, 50)
+        for _ in range(20):
+            await Topic(gone, "awaits-its-group").publish(LARGE)
+    await until_refused(lambda _: Queue(kv, "mail").put(LARGE))
+    assert [len(await Topic(kv, name).messages()) for name in ("orders", "awaits-its-group")] == [0, 20]
+
+
+async def test_broadcast_topics_share_the_store(kv: Client) -> None:
+    topics = [Topic(kv, f"prices{number}") for number in range(4)]
+    for number in range(300):
+        await topics[number % 4].publish(LARGE)
+    assert await used_share(kv) < 0.88
+
+
+async def test_dead_letters_of_a_queue_stop_at_the_ceiling(kv: Client) -> None:
+    await fill_to(kv, 0.81)
+    queue = Queue(kv, "mail", max_tries=1)
+    async with queue.consumer() as jobs:
+
+        async def fail(_: int) -> None:
+            await queue.put(LARGE)
+            await (await jobs.claim(timeout=60)).nack()
+
+        await until_refused(fail)
+    assert 0.85 <= await used_share(kv) < 0.86
+
+
+async def test_dead_letters_of_a_group_wait_in_its_topic_until_there_is_room(kv: Client, caplog) -> None:
+    await fill_to(kv, 0.83)
+    topic = Topic(kv, "orders", keep_messages=None)
+    async with topic.consume("billing", shards=1, max_tries=1) as member:
+
+        async def count_letters() -> int:
+            return len(await member.dead_letters())
+
+        async def has_letters(count: int) -> bool:
+            return await count_letters() == count or "postponed" in caplog.text
+
+        published = 0
+        while "postponed" not in caplog.text:
+            await topic.publish(LARGE)
+            await (await member.next()).nack()
+            published += 1
+            await eventually(partial(has_letters, published))
+        assert await count_letters() == published - 1
+        assert await used_share(kv) < 0.87
+        await kv.delete("ballast/", prefix=True)
+        caplog.clear()
+        await eventually(partial(has_letters, published))
+
+
+async def test_ring_without_room_fails_instead_of_hanging(kv: Client, endpoint: str, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(limit, "REVIEW_SECONDS", 0.05)
+    caplog.set_level(logging.CRITICAL, "recipes")
+    await fill_to(kv, 0.87)
+    svc = Service("crawler", endpoints=endpoint, ttl=60)
+
+    @svc.task(name="crawl", max_tries=1)
+    async def crawl(text: str) -> None:
+        while not text:
+            await crawl.enqueue(SMALL * 4)
+
+    async with svc:
+        await crawl.enqueue("")
+        await eventually(Queue(kv, "crawl").dead_letters)
+    [letter] = await Queue(kv, "crawl").dead_letters()
+    assert "QueueFullError" in letter.error

@@ -1,0 +1,75 @@
+"""The one rule that limits topics, queues and dead letters."""
+
+from __future__ import annotations
+
+import pytest
+
+from recipes._core.backlogs.decision import Holding, item_cost, limit_decision
+from recipes._core.store_quota import StoreSpace
+
+QUOTA = 100_000_000
+ITEMS_PER_PERCENT = 1000
+
+
+def decide(used: float, own: float, *, has_history: bool = False, **facts: int) -> tuple[int, int]:
+    """Return the decision for items that take 1,000 bytes, given percentages of the quota."""
+    space = StoreSpace(QUOTA, round(used * QUOTA / 100), has_history)
+    return limit_decision(space, Holding(round(own * ITEMS_PER_PERCENT), 700, **facts))
+
+
+@pytest.mark.parametrize(
+    ("used", "own", "capacity"),
+    [(0, 0, 80_000), (70, 10, 20_000), (80, 10, 10_000), (80, 0, 250), (85, 0, 250), (87.5, 0, 125), (95, 0, 1)],
+)
+def test_queue_gets_what_other_data_leaves_and_may_always_be_short(used: float, own: float, capacity: int) -> None:
+    assert decide(used, own)[0] == pytest.approx(capacity, abs=1)
+
+
+def test_history_of_etcd_does_not_shrink_a_short_backlog() -> None:
+    assert decide(95, 0, has_history=True)[0] == 250
+
+
+@pytest.mark.parametrize(("used", "is_full"), [(84.9, False), (85, True)])
+def test_dead_letters_count_only_from_the_ceiling_on(used: float, is_full: bool) -> None:
+    assert (decide(used, 0, dead_bytes=QUOTA // 10)[0] <= 0) == is_full
+
+
+@pytest.mark.parametrize(
+    ("used", "own", "facts", "decision"),
+    [
+        (10, 10, {}, (40_000, 32_000)),
+        (70, 10, {}, (20_000, 16_000)),
+        (80, 10, {}, (10_000, 0)),
+        (10, 10, {"keeps_little": True}, (40_000, 5_000)),
+        (10, 10, {"keeps_little": True, "is_store_full": True}, (40_000, 0)),
+        (10, 10, {"is_store_full": True}, (40_000, 32_000)),
+        (10, 10, {"keeps_little": True, "has_groups": False}, (40_000, 32_000)),
+        (80, 10, {"has_groups": False}, (10_000, 8_000)),
+        (80, 10, {"declared_count": 4_000}, (10_000, 4_000)),
+        (80, 10, {"declared_count": 40_000}, (50_000, 40_000)),
+        (80, 10, {"has_other_bound": True}, (1_000_000, 100_000)),
+    ],
+)
+def test_topic_trims_handled_messages_before_it_is_full(used, own, facts, decision) -> None:
+    assert decide(used, own, messages_kept=100_000, **facts) == decision
+
+
+@pytest.mark.parametrize(
+    ("used", "has_history", "trims"), [(86, False, 0), (87, False, 1), (89, True, 0), (91, True, 1)]
+)
+def test_topic_that_awaits_its_first_group_is_trimmed_last(used: int, has_history: bool, trims: int) -> None:
+    facts = {"messages_kept": 100_000, "has_groups": False, "was_trimmed": False}
+    assert (decide(used, 20, has_history=has_history, **facts)[1] < 20_000) == trims
+
+
+@pytest.mark.parametrize("backlogs", [20, 100])
+def test_many_stuck_backlogs_do_not_fill_a_kvserver(backlogs: int) -> None:
+    used = 0.0
+    for _ in range(backlogs):
+        used += decide(used, 0)[0] / ITEMS_PER_PERCENT
+    assert 80 < used < 90
+
+
+@pytest.mark.parametrize(("size", "on_etcd"), [(100, 400), (724, 1024), (725, 2048), (2100, 4096)])
+def test_large_item_takes_whole_pages_on_etcd(size: int, on_etcd: int) -> None:
+    assert [item_cost(StoreSpace(has_history=history), size) for history in (False, True)] == [size + 300, on_etcd]
