@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from recipes._core.backlogs.decision import CROWDED_SHARE, SHORT_SHARE
-from recipes._core.backlogs.rings import RingSearch
 from recipes._core.handlers.backpressure import POLL_SECONDS
+from recipes._core.handlers.rings import RingSearch
 from recipes._core.problems import ProblemReporter
 from recipes._core.stop_signal import Source
 from recipes._core.store_quota import StoreSpace, store_space

@@ -12,16 +12,10 @@ from contextvars import ContextVar
 from functools import partial
 
 from kvserver.proto.conventions import prefix_end
-from recipes._core.backlogs.decision import (
-    CROWDED_SHARE,
-    ITEM_OVERHEAD_BYTES,
-    Holding,
-    above_ceiling,
-    limit_decision,
-)
+from recipes._core.backlogs.decision import CROWDED_SHARE, ITEM_OVERHEAD_BYTES, Holding, above_ceiling, limit_decision
 from recipes._core.backlogs.gauge import BacklogState, Gauge, gauges, sample
-from recipes._core.backlogs.rings import RingSearch
-from recipes._core.handlers.backpressure import PATIENCE_SECONDS, POLL_SECONDS, REVIEW_SECONDS, Refusal, refusals
+from recipes._core.handlers.backpressure import PATIENCE_SECONDS, POLL_SECONDS, REVIEW_SECONDS, Refusal, remember
+from recipes._core.handlers.rings import RingSearch
 from recipes._core.stop_signal import Source, current_stop
 from recipes._runtime.event_loops.loop_bypass import to_loop
 from recipes._runtime.lifecycle import start_detached
@@ -109,30 +103,25 @@ class BacklogLimit:
         seconds = self._client._core.config.timeout_seconds if timeout is None else timeout
         signal = current_stop.get()
         source = None if signal is None or signal.runner is None else signal.runner.source
+        state = self._state
         is_refused = partial(self._is_refused, source, size + items * ITEM_OVERHEAD_BYTES, seconds / 2)
+        refusal = Refusal(asyncio.get_running_loop(), self._client._core.channel, is_refused)
+
+        def is_patient() -> bool:
+            return waits and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 2)
+
         if not is_promised.get() and await is_refused() and not (is_duplicate and await is_duplicate()):
-            state = self._state
-
-            def is_patient() -> bool:
-                return waits and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 2)
-
-            refusal = Refusal(asyncio.get_running_loop(), is_refused)
             if signal is None or signal.runner is None:
                 has_room = await refusal.wait(is_patient)
             else:
                 stays = waits and timeout is None
                 has_room = await signal.runner.wait_in_place(signal, refusal, is_patient, stays=stays)
-            if not has_room:
+            if not has_room and state.refusal:
                 refusal.written_at = state.written_at if signal is None or signal.has_written else -math.inf
-                raise self._refuse(refusal)
+                raise remember(self._error(state.refusal), refusal)
         self.admits(items, size, force=True)
         # There are only two results, because concurrent puts share a txn only if their timeouts are equal.
         return seconds if now() < began + seconds / 10 else seconds / 2
-
-    def _refuse(self, refusal: Refusal) -> QueueFullError:
-        error = self._error(self._state.refusal)
-        refusals[error] = refusal
-        return error
 
     async def _is_refused(self, source: Source | None, cost: int, seconds: float) -> bool:
         """Return whether the caller may not write. Wait at most ``seconds`` for a check, and else use the last one.
@@ -146,7 +135,7 @@ class BacklogLimit:
         interval = POLL_SECONDS if now() < state.full_since + PATIENCE_SECONDS else PATIENCE_SECONDS
         is_due = (gauge.revision - gauge.asked_revision) * cost > gauge.credit
         is_due |= bool(state.refusal) and now() >= state.checked_at + interval
-        is_stale = gauge.is_crowded and state.space is not gauge.space
+        is_stale = gauge.is_crowded and state.space is not gauge.space and not state.refusal
         while is_due or is_stale or gauge.unchecked >= gauge.credit:
             if not await self.refresh(deadline, asks=is_due):
                 break
@@ -162,7 +151,7 @@ class BacklogLimit:
         if gauge.space.used < above_ceiling(gauge.space, thirds=2):
             return False
         if now() > max(state.full_since, state.written_at) + REVIEW_SECONDS:
-            raise self._refuse(Refusal(asyncio.get_running_loop(), partial(self._is_refused, source, cost, seconds)))
+            raise remember(self._error(state.refusal), None)
         return True
 
     def _start(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[bool]:

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from recipes import Client, QueueFullError
-from recipes._core.backlogs import gauge, limit, rings
-from recipes._core.handlers import backpressure
+from recipes._core.backlogs import gauge, limit
+from recipes._core.handlers import backpressure, rings
 from recipes._core.store_quota import StoreSpace, store_space
 
 

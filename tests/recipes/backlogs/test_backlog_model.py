@@ -79,9 +79,9 @@ async def check_other_recipes(kv: Client, endpoint: str, step: int) -> None:
     async with Lock(kv, "locks/report", ttl=60):
         await ConfigStore(kv, "config/shop").publish({"step": step, "hosts": ["a" * 100] * 100})
     instance = Service("web", endpoints=endpoint, ttl=60)
-    instance.register("10.0.0.1:80")
+    instance.register(address=endpoint, check=None, drain=0)
     async with instance:
-        pass
+        await eventually(lambda: kv.range("services/web/", prefix=True))
 
 
 async def run_model(kv: Client, endpoint: str, seed: int) -> None:
