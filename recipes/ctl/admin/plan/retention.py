@@ -58,7 +58,7 @@ async def _surplus(client: Client, state: RetentionState, policy: RetentionPolic
     if policy.declared_count is not None:
         surplus["keep_messages"] = state.messages - policy.declared_count
     if policy.keep_bytes is not None:
-        through, _ = split(await measure(client, state, (), policy.keep_bytes), policy.keep_bytes, at_most=False)
+        through, _ = split(await measure(client, state, (), policy.keep_bytes), policy.keep_bytes)
         surplus["keep_bytes"] = await _count_through(client, state.keys, through)
     if policy.keep_seconds is not None:
         through = await OverdueMessages(client, state.keys, policy.keep_seconds).through()
