@@ -52,7 +52,8 @@ async def test_concurrent_producers_fill_a_queue_exactly_to_max_items(kv: Client
 
 async def test_concurrent_producers_need_no_retries_below_max_items(kv: Client, meter: Meter) -> None:
     await asyncio.gather(*(Queue(kv, "mail", max_items=1000).put("x") for _ in range(50)))
-    assert meter.requests == 2 * 50
+    # The client also asks once how full the store is.
+    assert meter.requests == 2 * 50 + 1
 
 
 async def test_duplicate_put_succeeds_in_a_full_queue(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
