@@ -38,31 +38,22 @@ ETCD_PAGE_BYTES = 4096
 
 
 class Holding(NamedTuple):
-    """What a backlog holds.
-
-    Attributes:
-        items: Its messages or jobs.
-        item_bytes: Their mean size.
-        dead_bytes: The size of its dead letters.
-        messages_kept: For a topic, the most messages that it keeps even if they are handled. None for anything else.
-        declared_count: The number of messages that another program has declared to keep, or 0.
-        has_other_bound: Whether a declared size limits the topic, or a declaration lifts the limit on its count.
-        has_groups: Whether the topic has consumer groups.
-        was_trimmed: Whether it has ever dropped a message. If not, it may be waiting for its first group.
-        keeps_little: Whether the topic has a service's lower limit for handled messages.
-        is_store_full: Whether the store has just rejected a message.
-    """
+    """What a backlog holds: ``items`` messages or jobs, whose mean size is ``item_bytes``, and dead letters."""
 
     items: int
     item_bytes: int
     dead_bytes: int = 0
+    is_read: bool = False  # Its consumers are running.
+    # The other fields describe a topic, which keeps up to `messages_kept` messages even if they are handled.
     messages_kept: int | None = None
-    declared_count: int = 0
-    has_other_bound: bool = False
+    declared_count: int = 0  # Another program has declared to keep so many.
+    has_declared_age: bool = False
+    has_other_bound: bool = False  # A declared size limits it, or a declaration lifts the limit on its count.
     has_groups: bool = True
-    was_trimmed: bool = True
-    keeps_little: bool = False
-    is_store_full: bool = False
+    awaits_group: bool = False  # It has no groups, and has never dropped a message.
+    awaiting_bytes: int = 0  # The size of the other topics of that kind.
+    keeps_little: bool = False  # It has a service's lower limit for handled messages.
+    is_store_full: bool = False  # The store has just rejected a message.
 
 
 class Decision(NamedTuple):
@@ -82,8 +73,9 @@ def limit_decision(space: StoreSpace, held: Holding) -> Decision:
     cost = item_cost(space, held.item_bytes)
     dead_items = held.dead_bytes // cost if space.used >= space.quota * CEILING_SHARE else 0
     others = space.used - (held.items + dead_items) * cost
-    awaits_group = not (held.has_groups or held.was_trimmed)
-    end = above_ceiling(space, thirds=1) if awaits_group else space.quota * CROWDED_SHARE
+    # The last room goes to messages that must not be trimmed, and to running consumers if history may be the cause.
+    goes_last = held.awaits_group or held.has_declared_age or (held.is_read and space.has_history)
+    end = above_ceiling(space, thirds=1) if goes_last else space.quota * CROWDED_SHARE
     room = max(end - others, short_bytes(space))
     if held.messages_kept is None:
         return Decision(max(1, int(room // cost)) - dead_items)
@@ -92,9 +84,11 @@ def limit_decision(space: StoreSpace, held: Holding) -> Decision:
     capacity = min(BACKLOG_MAX, max(1, int(min(room, topic_bytes(space)) // cost)))
     capacity = max(capacity, round(held.declared_count / KEPT_SHARE))
     keep = min(held.messages_kept, max(1, int(capacity * KEPT_SHARE)))
-    if awaits_group and held.items < capacity:
-        # The first group may still need every message, so other backlogs cause no trim before the topic is full.
-        keep = max(keep, min(held.messages_kept, int(topic_bytes(space) * KEPT_SHARE // cost)))
+    own_limit = topic_bytes(space) * KEPT_SHARE
+    # Broadcast topics look as if they awaited a group. They give way once they exceed one topic's limit together.
+    gives_way = held.items >= capacity and held.awaiting_bytes + held.items * cost > own_limit
+    if held.has_declared_age or (held.awaits_group and not gives_way):
+        keep = max(keep, min(held.messages_kept, int(own_limit // cost)))
     elif held.has_groups and (held.items >= capacity or (held.keeps_little and held.is_store_full)):
         keep = min(keep, held.declared_count)
     elif held.has_groups and held.keeps_little:

@@ -39,6 +39,7 @@ class BacklogState:
     space: StoreSpace | None = None
     checked_at: float = -math.inf
     full_since: float = 0.0
+    is_read: bool = False
     # These describe the client's own writes.
     items: int = 0
     size: int = 0
@@ -49,25 +50,17 @@ class BacklogState:
 
 
 class Gauge:
-    """The store's space, as one client last saw it.
-
-    Attributes:
-        credit: The bytes that may be written before the client asks again. It is 0 until it has asked.
-        unchecked: The bytes that it has written since it asked.
-        revision: The revision of its last write. Those since ``asked_revision`` show how much other clients write.
-        recent: Keeps the recently checked states of ``backlogs`` alive.
-    """
+    """The store's space, as one client last saw it."""
 
     def __init__(self) -> None:
         self.space = StoreSpace()
         self.is_crowded = False
-        self.credit = 0.0
-        self.unchecked = 0.0
-        self.revision = 0
-        self.asked_revision = 0
+        self.credit = 0.0  # The bytes that it may write before it asks again, or 0 if it has never asked.
+        self.unchecked = 0.0  # The bytes that it has written since.
+        self.revision = 0  # That of its last write. Those since `space.revision` show how much other clients write.
         self.reclaim_at = -math.inf
         self.backlogs: WeakValueDictionary[tuple[bytes, str], BacklogState] = WeakValueDictionary()
-        self.recent: dict[tuple[bytes, str], BacklogState] = {}
+        self.recent: dict[tuple[bytes, str], BacklogState] = {}  # This keeps the checked ones alive.
         self._asked_at = -math.inf
 
     async def ask(self, client: Client) -> None:
@@ -81,7 +74,7 @@ class Gauge:
         self.is_crowded = free <= 0
         self.credit = max(free / CHECKS_PER_ROOM, space.quota * SHORT_SHARE / 2)
         self.unchecked = 0
-        self.asked_revision = self.revision = space.revision
+        self.revision = space.revision
         self._asked_at = now()
         self.recent = {key: one for key, one in self.recent.items() if now() < one.checked_at + PROBLEM_SECONDS}
 

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
 
 from kvserver.proto.conventions import prefix_end
-from recipes._core.backlogs.decision import CROWDED_SHARE, ITEM_OVERHEAD_BYTES, Holding, above_ceiling, limit_decision
+from recipes._core.backlogs.decision import ITEM_OVERHEAD_BYTES, Holding, above_ceiling, limit_decision
 from recipes._core.backlogs.gauge import BacklogState, Gauge, gauges, sample
 from recipes._core.handlers.backpressure import PATIENCE_SECONDS, POLL_SECONDS, REVIEW_SECONDS, Refusal, remember
 from recipes._core.handlers.rings import RingSearch
@@ -40,24 +41,20 @@ class BacklogLimit:
     Args:
         subject: What an error calls the backlog.
         waiters: The prefix of the keys of waiting handlers, which also identifies the backlog.
-        prefixes: Where its items are.
-        dead: Where its dead letters are.
+        parts: The prefixes of its ``items``, of its ``dead`` letters, and of the keys of its running ``readers``.
     """
 
     _error = QueueFullError
     _first_credit = 0
     """The bytes that a new client may write before it first asks. Without a mark of its own, a backlog allows none."""
 
-    def __init__(
-        self, client: Client, subject: str, waiters: str, prefixes: Sequence[str] = (), dead: Sequence[str] = ()
-    ) -> None:
+    def __init__(self, client: Client, subject: str, waiters: str, **parts: Sequence[str]) -> None:
         self.gauge = gauges.get(client._core) or gauges.setdefault(client._core, Gauge())
         self.waiters = waiters
         self._state = self.gauge.backlogs.setdefault((client.namespace, waiters), BacklogState())
         self._client = client
         self._subject = subject
-        self._prefixes = prefixes
-        self._dead = dead
+        self._parts = parts
 
     def admits(self, items: int, size: int, *, force: bool = False) -> bool:
         """Count a write, unless the caller has to call :meth:`admit` first. This is a hot path."""
@@ -65,7 +62,7 @@ class BacklogLimit:
         state = self._state
         cost = size + items * ITEM_OVERHEAD_BYTES
         # Each revision since the last check may be a write like this one, by another producer.
-        written = (gauge.revision - gauge.asked_revision) * cost if gauge.credit else cost
+        written = (gauge.revision - gauge.space.revision) * cost if gauge.credit else cost
         credit = gauge.credit or self._first_credit
         is_spent = gauge.unchecked >= credit or written > credit
         is_stale = gauge.is_crowded and state.space is not gauge.space
@@ -108,7 +105,9 @@ class BacklogLimit:
         refusal = Refusal(asyncio.get_running_loop(), self._client._core.channel, is_refused)
 
         def is_patient() -> bool:
-            return waits and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 2)
+            # A short-lived producer would else wait at each start, for consumers that are down.
+            may_drain = state.is_read or state.written_at > -math.inf
+            return waits and may_drain and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 2)
 
         if not is_promised.get() and await is_refused() and not (is_duplicate and await is_duplicate()):
             if signal is None or signal.runner is None:
@@ -120,7 +119,7 @@ class BacklogLimit:
                 refusal.written_at = state.written_at if signal is None or signal.has_written else -math.inf
                 raise remember(self._error(state.refusal), refusal)
         self.admits(items, size, force=True)
-        # There are only two results, because concurrent puts share a txn only if their timeouts are equal.
+        # The result has only two values, because concurrent puts share a txn only if their timeouts are equal.
         return seconds if now() < began + seconds / 10 else seconds / 2
 
     async def _is_refused(self, source: Source | None, cost: int, seconds: float) -> bool:
@@ -133,7 +132,7 @@ class BacklogLimit:
         state = self._state
         deadline = now() + seconds
         interval = POLL_SECONDS if now() < state.full_since + PATIENCE_SECONDS else PATIENCE_SECONDS
-        is_due = (gauge.revision - gauge.asked_revision) * cost > gauge.credit
+        is_due = (gauge.revision - gauge.space.revision) * cost > gauge.credit
         is_due |= bool(state.refusal) and now() >= state.checked_at + interval
         is_stale = gauge.is_crowded and state.space is not gauge.space and not state.refusal
         while is_due or is_stale or gauge.unchecked >= gauge.credit:
@@ -194,20 +193,26 @@ class BacklogLimit:
     async def _check(self) -> None:
         """Read the backlog, and conclude whether it is full."""
         state = self._state
-        starts = [to_bytes(prefix) for prefix in (*self._prefixes, *self._dead)]
+        starts = {to_bytes(prefix): part for part, prefixes in self._parts.items() for prefix in prefixes}
         found = await sample(self._client, [(start, prefix_end(start)) for start in starts])
-        waiting, dead = found[: len(self._prefixes)], found[len(self._prefixes) :]
-        items = sum(count for count, _ in waiting)
+        counts, sizes = Counter[str](), Counter[str]()
+        for part, (count, size) in zip(starts.values(), found, strict=True):
+            counts[part] += count
+            sizes[part] += size
         # The sample has the oldest jobs, so this producer's newer ones may be larger.
-        item_bytes = max(sum(size for _, size in waiting) // max(1, items), state.size // max(1, state.items))
-        held = Holding(items, item_bytes, sum(size + count * ITEM_OVERHEAD_BYTES for count, size in dead))
-        self._conclude(
-            f"{self._subject} is full, so nothing was stored: it has {items:,} jobs and "
-            f"{sum(count for count, _ in dead):,} dead letters, and the store is over {CROWDED_SHARE:.0%} full; start "
-            "or add workers, delete dead letters, or give the store more space"
-            if items >= limit_decision(self.gauge.space, held).capacity
-            else ""
+        item_bytes = max(sizes["items"] // max(1, counts["items"]), state.size // max(1, state.items))
+        state.is_read = counts["readers"] > 0
+        held = Holding(counts["items"], item_bytes, sizes["dead"] + counts["dead"] * ITEM_OVERHEAD_BYTES, state.is_read)
+        refusal = (
+            f"{self._subject} is full, so nothing was stored: it has {held.items:,} waiting or delayed jobs and "
+            f"{counts['dead']:,} dead letters; start or add workers, or delete dead letters{self._space_advice()}"
         )
+        self._conclude(refusal if held.items >= limit_decision(self.gauge.space, held).capacity else "")
+
+    def _space_advice(self) -> str:
+        space = self.gauge.space
+        remedy = "compact its history" if space.has_history else "delete other data"
+        return f"; the store is {space.used / space.quota:.0%} full: {remedy}, or give it more space"
 
     def _conclude(self, refusal: str) -> None:
         state = self._state

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -13,6 +14,7 @@ import pytest_asyncio
 from recipes import Client, ConfigStore, Lock, Queue, QueueFullError, Service, Topic
 from recipes._core.backlogs import limit
 from recipes._core.backlogs.limit import is_promised
+from recipes._core.handlers.backpressure import Refusal
 from recipes._core.store_quota import store_space
 from recipes.jobs.queue.debounce import put_debounced
 from recipes.jobs.queue.txn_writes import QueueWrites, check_acceptance
@@ -221,3 +223,33 @@ async def test_ring_without_room_fails_instead_of_hanging(kv: Client, endpoint: 
         await eventually(Queue(kv, "crawl").dead_letters)
     [letter] = await Queue(kv, "crawl").dead_letters()
     assert "QueueFullError" in letter.error
+
+
+@pytest.mark.parametrize("limits", [{}, {"keep_seconds": 3600}], ids=["first group", "declared age"])
+async def test_topic_whose_messages_must_stay_is_refused_and_loses_none(kv: Client, limits: dict) -> None:
+    topic = Topic(kv, "orders", **limits)
+    for _ in range(10):
+        await topic.publish(LARGE)
+    if limits:
+        async with topic.consume("billing") as member:
+            await take(member, 10)
+    await fill_to(kv, 0.78)
+    await until_refused(lambda _: Queue(kv, "mail").put(LARGE))
+    accepted = await until_refused(lambda _: topic.publish(LARGE))
+    assert len(await topic.messages()) == 10 + accepted
+    assert 0.86 < await used_share(kv) < 0.88
+    await topic.delete()
+
+
+async def test_new_producer_does_not_wait_for_workers_that_are_down(kv: Client, endpoint: str, monkeypatch) -> None:
+    await full_queue(kv)
+    monkeypatch.setattr(limit, "PATIENCE_SECONDS", NEVER)
+    waits = []
+    monkeypatch.setattr(Refusal, "wait", AsyncMock(side_effect=lambda may_wait: waits.append(may_wait())))
+    for has_worker in (False, True):
+        async with Client(endpoint, timeout=60) as new, Queue(kv, "mail").consumer() as jobs:
+            if has_worker:
+                await jobs.claim(timeout=60)
+            with pytest.raises(QueueFullError):
+                await Queue(new, "mail").put(SMALL)
+    assert waits == [False, True]

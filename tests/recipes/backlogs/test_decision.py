@@ -55,11 +55,22 @@ def test_topic_trims_handled_messages_before_it_is_full(used, own, facts, decisi
 
 
 @pytest.mark.parametrize(
-    ("used", "has_history", "trims"), [(86, False, 0), (87, False, 1), (89, True, 0), (91, True, 1)]
+    ("used", "awaiting", "is_full", "trims"),
+    [(86, 60, False, False), (87, 0, True, False), (87, 11, True, False), (87, 13, True, True)],
 )
-def test_topic_that_awaits_its_first_group_is_trimmed_last(used: int, has_history: bool, trims: int) -> None:
-    facts = {"messages_kept": 100_000, "has_groups": False, "was_trimmed": False}
-    assert (decide(used, 20, has_history=has_history, **facts)[1] < 20_000) == trims
+def test_topics_that_await_a_group_are_trimmed_only_if_they_exceed_one_topics_limit(used, awaiting, is_full, trims):
+    facts = {"has_groups": False, "awaits_group": True, "awaiting_bytes": awaiting * QUOTA // 100}
+    capacity, keep = decide(used, 20, messages_kept=100_000, **facts)
+    assert (capacity <= 20_000, keep < 20_000) == (is_full, trims)
+
+
+def test_other_backlogs_do_not_shorten_a_declared_age() -> None:
+    assert decide(88, 20, messages_kept=100_000, has_declared_age=True) == (18_666, 32_000)
+
+
+@pytest.mark.parametrize(("has_history", "capacity"), [(True, 5_000), (False, 250)])
+def test_backlog_that_is_being_read_gets_more_room_if_history_may_be_the_cause(has_history, capacity) -> None:
+    assert decide(85, 0, has_history=has_history, is_read=True)[0] == pytest.approx(capacity, abs=1)
 
 
 @pytest.mark.parametrize("backlogs", [20, 100])

@@ -371,3 +371,22 @@ async def test_ring_of_full_topics_drains(kv: Client, new_service) -> None:
         accepted += await fill(Topic(kv, name))
     async with services[0], services[1], services[2]:
         await eventually(lambda: len(finished) == accepted)
+
+
+async def test_handler_gets_the_error_when_it_has_waited_for_its_own_timeout(kv: Client, caplog, monkeypatch) -> None:
+    topic, _ = await full_topic(kv)
+    monkeypatch.setattr(Attempt, "_start_timeout", lambda attempt, seconds: None)
+    queue = Queue(kv, "carts")
+    await queue.put("first")
+    refused = asyncio.Event()
+
+    async def place(job: object) -> None:
+        await Topic(kv, "audit").publish("placing")
+        with pytest.raises(TopicFullError):
+            await topic.publish("best effort")
+        refused.set()
+
+    worker = asyncio.create_task(queue.run(place, timeout=0.05))
+    await eventually(refused.is_set)
+    queue.stop()
+    await worker
