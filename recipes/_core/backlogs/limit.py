@@ -131,9 +131,7 @@ class BacklogLimit:
         gauge = self.gauge
         state = self._state
         deadline = now() + seconds
-        interval = POLL_SECONDS if now() < state.full_since + PATIENCE_SECONDS else PATIENCE_SECONDS
-        is_due = (gauge.revision - gauge.space.revision) * cost > gauge.credit
-        is_due |= bool(state.refusal) and now() >= state.checked_at + interval
+        is_due = (gauge.revision - gauge.space.revision) * cost > gauge.credit or self._is_recheck_due()
         is_stale = gauge.is_crowded and state.space is not gauge.space and not state.refusal
         while is_due or is_stale or gauge.unchecked >= gauge.credit:
             if not await self.refresh(deadline, asks=is_due):
@@ -152,6 +150,12 @@ class BacklogLimit:
         if now() > max(state.full_since, state.written_at) + REVIEW_SECONDS:
             raise remember(self._error(state.refusal), None)
         return True
+
+    def _is_recheck_due(self) -> bool:
+        """Return whether to read a full backlog again. Between those reads, a ring's writes only ask for the space."""
+        state = self._state
+        interval = POLL_SECONDS if now() < state.full_since + PATIENCE_SECONDS else PATIENCE_SECONDS
+        return bool(state.refusal) and now() >= state.checked_at + interval
 
     def _start(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[bool]:
         """Start a task that ends with the client, and whose result is whether it has succeeded."""
@@ -182,8 +186,9 @@ class BacklogLimit:
         gauge = self.gauge
         if asks or gauge.unchecked >= gauge.credit:
             await gauge.ask(self._client)
-        if always or gauge.is_crowded or self._state.refusal:
-            await self._check()
+        if not (always or self._is_recheck_due() or (gauge.is_crowded and not self._state.refusal)):
+            return
+        await self._check()
         if self._state.refusal and gauge.is_crowded and now() >= gauge.reclaim_at:
             gauge.reclaim_at = now() + REVIEW_SECONDS
             if sum([await reclaim(self._client) for reclaim in reclaimers]):
