@@ -130,7 +130,10 @@ class BacklogLimit:
         """
         gauge = self.gauge
         state = self._state
-        deadline = now() + seconds
+        # A ring drains slowly if each of its writes waits for a check. Well below its limit, the check runs beside it.
+        is_exempt = state.refusal and source and source in state.rings and state.rings[source].has_found_ring
+        has_margin = gauge.space.used + gauge.unchecked < above_ceiling(gauge.space, thirds=0)
+        deadline = now() + (0 if is_exempt and has_margin else seconds)
         is_due = (gauge.revision - gauge.space.revision) * cost > gauge.credit or self._is_recheck_due()
         is_stale = gauge.is_crowded and state.space is not gauge.space and not state.refusal
         while is_due or is_stale or gauge.unchecked >= gauge.credit:

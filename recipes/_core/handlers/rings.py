@@ -22,7 +22,7 @@ class RingSearch:
 
     def __init__(self) -> None:
         self.task: asyncio.Task[bool] | None = None
-        self._is_ring = False
+        self.has_found_ring = False
         self._blockers: list[str] = []
         self._asked_at = 0.0
 
@@ -30,7 +30,7 @@ class RingSearch:
         """Return whether one of the consumers that are behind is known to wait for ``source``."""
         self._blockers = sorted(map(repr, blockers))
         self._asked_at = now()
-        return self._is_ring or source in blockers
+        return self.has_found_ring or source in blockers
 
     async def run(self, client: Client, source: Source, prefix: str) -> None:
         """Keep a key below the backlog's prefix of waiters, and read those of the source's."""
@@ -42,12 +42,12 @@ class RingSearch:
                 for item in await Client(namespace=source[0], _core=client._core).range(source[1], prefix=True):
                     awaited, waiters = json.loads(item.value)
                     waiting.update(waiters if repr(source) in awaited else ())
-                self._is_ring = not waiting.isdisjoint(self._blockers)
+                self.has_found_ring = not waiting.isdisjoint(self._blockers)
                 if (record := json.dumps([self._blockers, sorted(waiting)])) != stored:
                     await client.put(f"{prefix}{lease:x}/live", record, lease=lease)
                     stored = record
                 await asyncio.sleep(PATIENCE_SECONDS / 2)
                 await client.keep_lease_alive(lease)
         finally:
-            self._is_ring = False
+            self.has_found_ring = False
             await client.revoke_lease(lease, timeout=PATIENCE_SECONDS)
