@@ -9,7 +9,8 @@ import pytest
 
 from recipes import Client, Service, Topic
 from recipes._core import metadata
-from recipes.pubsub import handled_messages, retention
+from recipes._core.backlogs import decision
+from recipes.pubsub import backlog_limit, retention
 from recipes.pubsub import overdue as _overdue
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import DEFAULT_POLICY, RetentionPolicy
@@ -29,7 +30,7 @@ KEYS = TopicKeys("orders")
 @pytest.fixture
 def eager_checks(monkeypatch):
     monkeypatch.setattr(retention, "TRIM_EVERY_MAX", 1)
-    monkeypatch.setattr(handled_messages, "HANDLED_BYTES_MAX", 100_000)
+    monkeypatch.setattr(decision, "HANDLED_BYTES_MAX", 100_000)
 
 
 @pytest.fixture
@@ -42,7 +43,7 @@ def svc(endpoint, namespace, monkeypatch):
 def no_early_checks(monkeypatch):
     """Remove the random head start by which a few publishers check retention with their first message."""
     monkeypatch.setattr(retention, "random", SimpleNamespace(randrange=lambda end: 0))
-    monkeypatch.setattr(handled_messages, "random", SimpleNamespace(random=lambda: 0))
+    monkeypatch.setattr(backlog_limit, "random", SimpleNamespace(random=lambda: 0))
 
 
 async def store_handled(kv: Client, value: bytes) -> None:
@@ -55,8 +56,8 @@ async def store_handled(kv: Client, value: bytes) -> None:
 
 
 @pytest.mark.usefixtures("eager_checks")
-@pytest.mark.parametrize(("size", "kept"), [(10, 31), (9_700, 5)])
-async def test_handled_messages_are_trimmed_by_their_real_sizes(kv: Client, size, kept):
+@pytest.mark.parametrize(("size", "kept"), [(10, 31), (9_700, 8)])
+async def test_handled_messages_are_trimmed_by_their_mean_size(kv: Client, size, kept):
     await store_handled(kv, bytes(size))
     await DefaultTopic(kv, "orders").publish(bytes(50_000))
     assert (await read_state(kv, KEYS)).messages == kept

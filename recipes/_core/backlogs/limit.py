@@ -1,0 +1,232 @@
+"""Admits writes to a backlog, delays them, or refuses them. :mod:`~recipes._core.backlogs.decision` has the rule.
+
+A write is counted before it is sent. It needs a request only if the client's credit is spent, or the backlog is full.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
+from functools import partial
+
+from kvserver.proto.conventions import prefix_end
+from recipes._core.backlogs.decision import ITEM_OVERHEAD_BYTES, Holding, above_ceiling, limit_decision
+from recipes._core.backlogs.gauge import BacklogState, Gauge, gauges, sample
+from recipes._core.handlers.backpressure import PATIENCE_SECONDS, POLL_SECONDS, REVIEW_SECONDS, Refusal, remember
+from recipes._core.handlers.rings import RingSearch
+from recipes._core.stop_signal import Source, current_stop
+from recipes._runtime.event_loops.loop_bypass import to_loop
+from recipes._runtime.lifecycle import start_detached
+from recipes._runtime.loggers import get_logger
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes
+from recipes.client.lease_clock import now
+from recipes.errors import QueueFullError, RecipeError
+
+logger = get_logger(__name__)
+
+is_promised: ContextVar[bool] = ContextVar("recipes_promised_write", default=False)
+"""Whether the write was admitted before its database transaction committed. A refusal would now lose it."""
+
+reclaimers: list[Callable[[Client], Awaitable[int]]] = []
+"""Each deletes handled items of other backlogs, and returns their number. Topics add theirs."""
+
+
+class BacklogLimit:
+    """The limit of a queue, or of a group's dead letters. Topics have a subclass.
+
+    Args:
+        subject: What an error calls the backlog.
+        waiters: The prefix of the keys of waiting handlers, which also identifies the backlog.
+        parts: The prefixes of its ``items``, of its ``dead`` letters, and of the keys of its running ``readers``.
+    """
+
+    _error = QueueFullError
+    _first_credit = 0
+    """The bytes that a new client may write before it first asks. Without a mark of its own, a backlog allows none."""
+
+    def __init__(self, client: Client, subject: str, waiters: str, **parts: Sequence[str]) -> None:
+        self.gauge = gauges.get(client._core) or gauges.setdefault(client._core, Gauge())
+        self.waiters = waiters
+        self._state = self.gauge.backlogs.setdefault((client.namespace, waiters), BacklogState())
+        self._client = client
+        self._subject = subject
+        self._parts = parts
+
+    def admits(self, items: int, size: int, *, force: bool = False) -> bool:
+        """Count a write, unless the caller has to call :meth:`admit` first. This is a hot path."""
+        gauge = self.gauge
+        state = self._state
+        cost = size + items * ITEM_OVERHEAD_BYTES
+        # Each revision since the last check may be a write like this one, by another producer.
+        written = (gauge.revision - gauge.space.revision) * cost if gauge.credit else cost
+        credit = gauge.credit or self._first_credit
+        is_spent = gauge.unchecked >= credit or written > credit
+        is_stale = gauge.is_crowded and state.space is not gauge.space
+        if (is_spent or is_stale or state.refusal) and not force:
+            return False
+        gauge.unchecked += cost
+        state.items += items
+        state.size += size
+        return True
+
+    def wrote(self, revision: int) -> None:
+        """Note that a write has succeeded, at or after a revision. This is a hot path."""
+        self.gauge.revision = revision
+        self._state.written_at = now()
+        if (signal := current_stop.get()) is not None:
+            signal.has_written = True
+
+    async def admit(
+        self,
+        items: int,
+        size: int,
+        timeout: float | None,
+        is_duplicate: Callable[[], Awaitable[object]] | None = None,
+        *,
+        waits: bool = True,
+    ) -> float:
+        """Count a write once there is room, and return the seconds that are left for it. Raises ``QueueFullError``.
+
+        Args:
+            is_duplicate: Returns whether the items are stored already. A repetition needs no room.
+            waits: Whether to give the consumers a moment to catch up. A handler that has written waits without limit.
+        """
+        await to_loop()
+        began = now()
+        seconds = self._client._core.config.timeout_seconds if timeout is None else timeout
+        signal = current_stop.get()
+        source = None if signal is None or signal.runner is None else signal.runner.source
+        state = self._state
+        is_refused = partial(self._is_refused, source, size + items * ITEM_OVERHEAD_BYTES, seconds / 2)
+        refusal = Refusal(asyncio.get_running_loop(), self._client._core.channel, is_refused)
+
+        def is_patient() -> bool:
+            # A short-lived producer would else wait at each start, for consumers that are down.
+            may_drain = state.is_read or state.written_at > -math.inf
+            return waits and may_drain and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 2)
+
+        if not is_promised.get() and await is_refused() and not (is_duplicate and await is_duplicate()):
+            if signal is None or signal.runner is None:
+                has_room = await refusal.wait(is_patient)
+            else:
+                stays = waits and timeout is None
+                has_room = await signal.runner.wait_in_place(signal, refusal, is_patient, stays=stays)
+            if not has_room and state.refusal:
+                refusal.written_at = state.written_at if signal is None or signal.has_written else -math.inf
+                raise remember(self._error(state.refusal), refusal)
+        self.admits(items, size, force=True)
+        # The result has only two values, because concurrent puts share a txn only if their timeouts are equal.
+        return seconds if now() < began + seconds / 10 else seconds / 2
+
+    async def _is_refused(self, source: Source | None, cost: int, seconds: float) -> bool:
+        """Return whether the caller may not write. Wait at most ``seconds`` for a check, and else use the last one.
+
+        Raises:
+            QueueFullError: the caller is part of a ring that has no room left. It has to fail, or the ring would hang.
+        """
+        gauge = self.gauge
+        state = self._state
+        # A ring drains slowly if each of its writes waits for a check. Well below its limit, the check runs beside it.
+        is_exempt = state.refusal and source and source in state.rings and state.rings[source].has_found_ring
+        has_margin = gauge.space.used + gauge.unchecked < above_ceiling(gauge.space, thirds=0)
+        deadline = now() + (0 if is_exempt and has_margin else seconds)
+        is_due = (gauge.revision - gauge.space.revision) * cost > gauge.credit or self._is_recheck_due()
+        is_stale = gauge.is_crowded and state.space is not gauge.space and not state.refusal
+        while is_due or is_stale or gauge.unchecked >= gauge.credit:
+            if not await self.refresh(deadline, asks=is_due):
+                break
+            is_due = is_stale = False
+        if not state.refusal or source is None:
+            return bool(state.refusal)
+        search = state.rings.setdefault(source, RingSearch())
+        is_ring = search.is_ring(source, [(self._client.namespace, self.waiters, group) for group in state.behind])
+        if search.task is None or search.task.done():
+            search.task = self._start(partial(search.run, self._client, source, self.waiters))
+        if not is_ring:
+            return True
+        if gauge.space.used < above_ceiling(gauge.space, thirds=2):
+            return False
+        if now() > max(state.full_since, state.written_at) + REVIEW_SECONDS:
+            raise remember(self._error(state.refusal), None)
+        return True
+
+    def _is_recheck_due(self) -> bool:
+        """Return whether to read a full backlog again. Between those reads, a ring's writes only ask for the space."""
+        state = self._state
+        interval = POLL_SECONDS if now() < state.full_since + PATIENCE_SECONDS else PATIENCE_SECONDS
+        return bool(state.refusal) and now() >= state.checked_at + interval
+
+    def _start(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[bool]:
+        """Start a task that ends with the client, and whose result is whether it has succeeded."""
+
+        async def run() -> bool:
+            try:
+                await work()
+            except (RecipeError, RuntimeError, TimeoutError, StopAsyncIteration) as error:
+                # If the store is unreachable, the role is too narrow or the client is closed, the next write says so.
+                logger.debug("%s: its backlog could not be checked: %s", self._subject, error)
+                return False
+            return True
+
+        task = start_detached(run(), name="recipes-backlog", log_failure=False)
+        self._client._core.unfinished.adopt(task, idle=True)
+        return task
+
+    async def refresh(self, deadline: float, *, asks: bool = True, always: bool = False) -> bool:
+        """Join the check in flight, or start one. Return whether it has succeeded by the deadline."""
+        await to_loop()
+        task = self._state.checking
+        if task is None or task.done() or task.get_loop() is not asyncio.get_running_loop():
+            task = self._state.checking = self._start(partial(self._ask_and_check, asks, always))
+        await asyncio.wait([task], timeout=max(0, deadline - now()))
+        return task.done() and not task.cancelled() and task.result()
+
+    async def _ask_and_check(self, asks: bool, always: bool) -> None:
+        gauge = self.gauge
+        if asks or gauge.unchecked >= gauge.credit:
+            await gauge.ask(self._client)
+        if not (always or self._is_recheck_due() or (gauge.is_crowded and not self._state.refusal)):
+            return
+        await self._check()
+        if self._state.refusal and gauge.is_crowded and now() >= gauge.reclaim_at:
+            gauge.reclaim_at = now() + REVIEW_SECONDS
+            if sum([await reclaim(self._client) for reclaim in reclaimers]):
+                gauge.reclaim_at = now()
+                await self._ask_and_check(True, True)
+
+    async def _check(self) -> None:
+        """Read the backlog, and conclude whether it is full."""
+        state = self._state
+        starts = {to_bytes(prefix): part for part, prefixes in self._parts.items() for prefix in prefixes}
+        found = await sample(self._client, [(start, prefix_end(start)) for start in starts])
+        counts, sizes = Counter[str](), Counter[str]()
+        for part, (count, size) in zip(starts.values(), found, strict=True):
+            counts[part] += count
+            sizes[part] += size
+        # The sample has the oldest jobs, so this producer's newer ones may be larger.
+        item_bytes = max(sizes["items"] // max(1, counts["items"]), state.size // max(1, state.items))
+        state.is_read = counts["readers"] > 0
+        held = Holding(counts["items"], item_bytes, sizes["dead"] + counts["dead"] * ITEM_OVERHEAD_BYTES, state.is_read)
+        refusal = (
+            f"{self._subject} is full, so nothing was stored: it has {held.items:,} waiting or delayed jobs and "
+            f"{counts['dead']:,} dead letters; start or add workers, or delete dead letters{self._space_advice()}"
+        )
+        self._conclude(refusal if held.items >= limit_decision(self.gauge.space, held).capacity else "")
+
+    def _space_advice(self) -> str:
+        space = self.gauge.space
+        remedy = "compact its history" if space.has_history else "delete other data"
+        return f"; the store is {space.used / space.quota:.0%} full: {remedy}, or give it more space"
+
+    def _conclude(self, refusal: str) -> None:
+        state = self._state
+        if refusal and not state.refusal:
+            state.full_since = now()
+        state.refusal = refusal
+        state.space = self.gauge.space
+        state.checked_at = now()
+        self.gauge.recent[self._client.namespace, self.waiters] = state
