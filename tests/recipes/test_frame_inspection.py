@@ -20,7 +20,7 @@ ROOT = Path(recipes.__file__).parent
 ALLOWED = {
     "_runtime/callables.py": "recognizes a signal handler's exception, and removes our frames from a traceback",
     "_core/blocking/pooled_caller.py": "thread pools have no API for their running calls, or for the tasks of those",
-    "_core/blocking/with_statement.py": "an interrupt can skip __exit__, and only the statement's end shows that",
+    "_core/blocking/with_statement.py": "only the statement shows a skipped __exit__, or that it is in a dependency",
     "_runtime/event_loops/loop_shutdown.py": "tells the library's tasks from the application's when a loop shuts down",
     "discovery/routing/http_call.py": "HTTP libraries raise the same exception before and after a request was sent",
     "discovery/routing/httpx_transports.py": "httpx does not tell a transport whether it may read the body",

@@ -15,8 +15,9 @@ import sys
 import weakref
 from collections.abc import Callable
 from functools import partial, update_wrapper
+from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from opcode import opmap
-from types import MethodType
+from types import FrameType, MethodType
 from typing import Any, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -102,3 +103,21 @@ def calling_statement(manager: object, depth: int = 1) -> WithStatement | None:
     """
     statement = _beginning.pop(id(sys._getframe(depth).f_back), None)
     return statement if statement is not None and statement.manager is manager else None
+
+
+def is_entered_by_dependency() -> bool:
+    """Return whether the statement that is being entered is in a generator that a framework resumes at its own time.
+
+    A FastAPI dependency is such a generator. A ``@contextmanager`` in the application's own ``with`` statement is not.
+    """
+    frame: FrameType | None = sys._getframe()
+    has_generator = follows_generator = False
+    while frame is not None:
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        is_generator = bool(frame.f_code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR))
+        if not is_generator and package not in ("recipes", "contextlib"):
+            return follows_generator or (has_generator and package in ("fastapi", "anyio"))
+        has_generator |= is_generator
+        follows_generator = is_generator
+        frame = frame.f_back
+    return False

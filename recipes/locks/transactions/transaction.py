@@ -37,7 +37,8 @@ POLL_SECONDS = 1.0
 """The mean time between two searches for waiters. It varies, so that usually only one side of a deadlock gives up."""
 
 OWN_LEASES_MAX = 10
-"""How many acquisitions a transaction keeps on leases of their own. Each such lease is renewed until the commit."""
+"""How many kept acquisitions of a transaction have a lease to themselves. The next one shares its lease with all later
+ones, because each lease has to be renewed until the commit."""
 
 
 def _poll_seconds() -> float:
@@ -82,65 +83,60 @@ class Holder(Protocol):
     def interrupt(self) -> None:
         """Make it begin again, if it is waiting."""
 
+    def refuse(self, reason: str) -> None:
+        """Make it raise ``SessionLostError``, if it is waiting."""
+
     def reconsider(self) -> None:
         """Make it begin again, if it is waiting for a key that its own transaction keeps."""
 
 
 @dataclass(eq=False)
-class KeptKeys:
-    """The keys of one acquisition, which outlast its block.
+class Shared:
+    """A resource that is released when its last user has dropped it.
 
     Attributes:
-        release: Deletes the keys.
-        users: The transactions and the acquisitions that need the keys.
+        release: Starts the release.
+    """
+
+    release: Callable[[], asyncio.Task[object]]
+    users: set[object] = field(default_factory=set, kw_only=True)
+
+    def drop(self, user: object) -> asyncio.Task[object] | None:
+        """Remove a user. After the last one, return the task that releases the resource."""
+        if user not in self.users:
+            return None
+        self.users.remove(user)
+        return None if self.users else self.release()
+
+
+@dataclass(eq=False)
+class KeptKeys(Shared):
+    """The keys of one acquisition, which outlast its block. Their users are transactions and later acquisitions.
+
+    Attributes:
         blocks: Those acquisitions that are in their blocks.
         turns: Lets one acquisition at a time use the keys for a lock.
     """
 
     client: Client
     contenders: Sequence[Contender]
-    release: Callable[[], asyncio.Task[object]]
-    users: set[object] = field(default_factory=set)
     blocks: set[object] = field(default_factory=set)
     turns: dict[LockId, asyncio.Lock] = field(default_factory=dict)
 
-    @property
-    def is_borrowed(self) -> bool:
-        """Whether an acquisition uses the keys from outside the transactions that keep them."""
-        keepers = {user for user in self.users if isinstance(user, Transaction)}
-        return bool(self.users.difference(keepers, *(keeper.holders for keeper in keepers)))
-
-    def drop(self, user: object) -> asyncio.Task[object] | None:
-        """Remove a user. After the last one, return the task that releases the keys."""
-        if user not in self.users:
-            return None
-        self.users.remove(user)
-        self.blocks.discard(user)
-        return None if self.users else self.release()
-
 
 @dataclass(eq=False)
-class SharedLease:
+class SharedLease(Shared):
     """The lease that a transaction's acquisitions share beyond :data:`OWN_LEASES_MAX`.
 
-    Attributes:
-        users: The acquisitions that may have keys on it. One of them can outlast the transaction.
+    Its users are the acquisitions that may have keys on it. One of them can outlast the transaction.
     """
 
     session: Session
-    users: set[object]
-
-    def drop(self, user: object) -> None:
-        """Remove a user. After the last one, revoke the lease in the background."""
-        self.users.remove(user)
-        if not self.users:
-            self.session.client._core.unfinished.adopt(start_detached(self.session.close(), log_failure=False))
 
 
 class KeptKey(NamedTuple):
     """One lock that a transaction keeps."""
 
-    transaction: Transaction
     keys: KeptKeys
     contender: Contender
 
@@ -149,18 +145,14 @@ active: set[object] = set()
 """The acquisitions and the transactions of this process that hold a lock which is kept, or may become so."""
 
 local_waiters: set[Holder] = set()
-"""The waiting acquisitions of this process that can borrow a lock."""
-
-lent: dict[LockId, KeptKey] = {}
-"""The kept locks that other threads of this process may borrow."""
+"""The waiting acquisitions of this process that a transaction can refuse."""
 
 after_fork_in_child(active.clear)
 after_fork_in_child(local_waiters.clear)
-after_fork_in_child(lent.clear)
 
 
 class Transaction:
-    """The locks of one open database transaction.
+    """The locks of a connection's open transaction. While it has holders, it also serves the next transaction.
 
     Attributes:
         holders: The acquisitions that have begun in the transaction, and are waiting or in their blocks.
@@ -185,6 +177,11 @@ class Transaction:
     def has_locks(self) -> bool:
         """Whether the end of the transaction concerns any lock."""
         return bool(self._kept or self.holders or self._failure)
+
+    @property
+    def keeps_locks(self) -> bool:
+        """Whether the block of a lock has ended, and left the release to the transaction."""
+        return bool(self._kept)
 
     @property
     def needs_shared_lease(self) -> bool:
@@ -213,7 +210,7 @@ class Transaction:
             for lock in LockId.of(keys.client, contender.lock_name).with_parents():
                 known = self._oldest_keys.get(lock)
                 if known is None or contender.token < known.contender.token:
-                    self._oldest_keys[lock] = KeptKey(self, keys, contender)
+                    self._oldest_keys[lock] = KeptKey(keys, contender)
         # Most transactions end before the first search for waiters, and so need no task.
         self._watcher = self._watcher or start_later(_poll_seconds(), self._start_watching)
 
@@ -222,20 +219,10 @@ class Transaction:
         return None if any(block.excludes(lock) for block in self.blocks) else self._oldest_keys.get(lock)
 
     def begin_commit(self) -> None:
-        """Raise ``SessionLostError`` unless the locks are held and not borrowed. From now on, none is given up."""
+        """Raise ``SessionLostError`` unless the locks are held. From now on, none is given up."""
         self.check()
         self._is_ending = True
-        self._stop_lending()
         for keys in self._kept:
-            # Refuse the commit while another thread has borrowed the lock. That thread may have read the old rows, and
-            # could overwrite the new ones. Such a write waits for this commit, so the borrower's block is still open
-            # now.
-            if keys.is_borrowed:
-                raise SessionLostError(
-                    f"lock {keys.contenders[0].lock_name!r} is in use by a thread that had waited {WAIT_SECONDS_MAX:g} "
-                    "s for the transaction that wrote under it, so that was rolled back; begin the transaction inside "
-                    "the lock"
-                )
             for contender in keys.contenders:
                 if not contender.is_held:
                     raise SessionLostError(
@@ -245,7 +232,10 @@ class Transaction:
 
     async def end(self) -> None:
         """Release the locks, because the transaction has been committed or rolled back."""
-        self._is_ending = True
+        self._is_ending = False
+        self._failure = ""
+        for holder in self.holders:
+            holder.has_written_in.discard(self)
         if self._watcher is not None:
             self._watcher.cancel()
             self._watcher = None
@@ -257,14 +247,9 @@ class Transaction:
         self._oldest_keys.clear()
         self.shared_leases.clear()
         active.discard(self)
-        self._stop_lending()
         # Each release is a task of its own, so a cancellation could only keep a later batch from starting.
         dropping = self._drop(kept)
         await (asyncio.shield(start_detached(dropping)) if len(kept) > CONCURRENT_KEYS_MAX else dropping)
-
-    def _stop_lending(self) -> None:
-        for lock in [lock for lock, key in lent.items() if key.transaction is self]:
-            del lent[lock]
 
     async def _drop(self, kept: Sequence[KeptKeys]) -> None:
         for start in range(0, len(kept), CONCURRENT_KEYS_MAX):
@@ -282,20 +267,26 @@ class Transaction:
             blocked = await self._blocked_waiters()
             if self._is_ending:
                 return
-            blocked_since = {waiter.raw_key: blocked_since.get(waiter.raw_key, now()) for waiter, _, _ in blocked}
-            for waiter, lock, key in blocked:
+            blocked_since = {waiter.raw_key: blocked_since.get(waiter.raw_key, now()) for waiter, _ in blocked}
+            for waiter, key in blocked:
                 is_overdue = now() - blocked_since[waiter.raw_key] >= WAIT_SECONDS_MAX
-                if is_overdue and not self._lend(waiter, lock, key):
+                if is_overdue and not self._refuse(waiter, key):
                     await self._give_up(key, waiter)
                     return
             await asyncio.sleep(_poll_seconds())
 
-    def _lend(self, waiter: KeyValue, lock: LockId, key: KeptKey) -> bool:
-        """Let a waiter borrow a lock, and return whether that is possible."""
+    def _refuse(self, waiter: KeyValue, key: KeptKey) -> bool:
+        """End a wait with an error, and return whether that is possible.
+
+        Passing the lock on could hang: the waiter's write would wait for this transaction, which may wait for it.
+        """
         for holder in local_waiters:
             if any(contender.key == waiter.raw_key for contender in holder.contenders):
-                lent[lock] = key
-                holder.interrupt()
+                holder.refuse(
+                    f"lock {key.contender.lock_name!r} was not acquired: another transaction has written under it, and "
+                    f"was still open after {WAIT_SECONDS_MAX:g} s; take several locks in one order, or begin that "
+                    "transaction inside the lock"
+                )
                 return True
         return False
 
@@ -309,8 +300,8 @@ class Transaction:
             holder.interrupt()
         await self._release()
 
-    async def _blocked_waiters(self) -> list[tuple[KeyValue, LockId, KeptKey]]:
-        """Return each waiter that a kept key blocks outside any block, with the lock that it wants, and that key."""
+    async def _blocked_waiters(self) -> list[tuple[KeyValue, KeptKey]]:
+        """Return each waiter that a kept key blocks outside any block, together with that key."""
         # All waiters have their keys below the outermost locks.
         found = await self._leased_keys({next(lock.with_parents()) for lock in self._oldest_keys})
         own = {contender.key for keys in self._kept for contender in keys.contenders}
@@ -324,7 +315,7 @@ class Transaction:
             lock = LockId(store, base + b"/" + WRITERS.encode() if side == READERS.encode() else name)
             key = self._oldest_keys.get(lock)
             if key is not None and not key.keys.blocks and item.create_revision > key.contender.token:
-                blocked.append((item, lock, key))
+                blocked.append((item, key))
         return blocked
 
     async def _leased_keys(self, locks: Iterable[LockId]) -> list[tuple[object, KeyValue]]:

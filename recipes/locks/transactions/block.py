@@ -1,0 +1,226 @@
+"""The ``with`` block of a lock or a leadership, as the hooks of SQLAlchemy and Django see it.
+
+Code belongs to a block if it runs in the block's context: the holder, the tasks that it starts, and the calls that it
+passes to ``asyncio.to_thread`` or ``sync_to_async``. Once the lock is lost, that code cannot write or commit, except
+to record the failure:
+
+==============================================  =====================================================================
+code                                            may write after the loss
+==============================================  =====================================================================
+the holder, or a leader's plain function        while it handles an exception
+a task or a call that an async holder started   also if it begins its work after the holder's cancellation, because
+                                                then an ``except`` or ``finally`` clause has started it
+the same, after the block has ended             unless it continues a transaction or a call that the block abandoned
+==============================================  =====================================================================
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from typing import Any, Protocol
+from weakref import WeakSet
+
+from recipes._core.blocking.owner import EnclosingBlock, enclosing_blocks, forget_ended_blocks, stand_ins
+from recipes._core.blocking.pooled_caller import PooledCaller, pooled_caller, pooled_caller_of
+from recipes._core.blocking.with_statement import is_entered_by_dependency
+from recipes._runtime.event_loops.forking import after_fork_in_child
+from recipes._runtime.event_loops.loop_bypass import running_loop
+from recipes._runtime.loggers import get_logger
+from recipes.errors import SessionLostError
+from recipes.locks.acquisition import Acquisition
+from recipes.locks.executor_calls import IsRunning, running_calls
+from recipes.locks.lock_loss import HeldObject
+
+logger = get_logger(__name__)
+
+_NO_ROW = frozenset({"ObjectDoesNotExist", "NoResultFound"})
+"""The exceptions with which Django and SQLAlchemy report a missing row. Their handlers create it, and record no
+failure: ``get_or_create()`` is one."""
+
+_queried_under: ContextVar[tuple[Block, ...]] = ContextVar("recipes_queried_under", default=())
+"""The blocks for which the current call on a thread has sent a statement before their holders were cancelled."""
+
+_pooled: dict[Block, PooledCaller] = {}
+"""The blocks on AnyIO's threads. A plain FastAPI dependency does not share its context with the endpoint."""
+
+after_fork_in_child(_pooled.clear)
+
+
+class Observer(Protocol):
+    """What a block has done through one library."""
+
+    def uncommitted(self) -> str | None:
+        """Return how the error message continues if the block must not end yet."""
+
+
+class Block(EnclosingBlock):
+    """One block. Create it in the task that enters it.
+
+    Args:
+        what: The lock, for messages.
+        stops_writes: Whether a loss stops the block's writes. It does not with ``on_lost="event"``.
+        prepare_thread: Installs the hooks that only a blocking holder's own thread can install.
+
+    Attributes:
+        observers: By their class.
+    """
+
+    def __init__(
+        self,
+        what: str,
+        held: HeldObject,
+        acquisition: Acquisition,
+        *,
+        stops_writes: bool,
+        prepare_thread: Callable[[], None],
+    ) -> None:
+        self.acquisition = acquisition
+        self.observers: dict[type, Any] = {}
+        self._what = what
+        self._held = held
+        self._contenders = list(acquisition.holders) if stops_writes else []
+        self._prepare_thread = prepare_thread
+        self._pid = os.getpid()
+        self._task = asyncio.current_task()
+        """The holder, unless that is blocking code."""
+        self._thread: threading.Thread | None = None
+        self._cancellations = 0 if self._task is None else self._task.cancelling()
+        self._early_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._abandoned_calls: list[IsRunning] = []
+        self._enclose()
+
+    def _enclose(self) -> None:
+        # The block may be inside an `except` clause itself. That exception is not the block's failure.
+        self._outer_error_id = id(sys.exception())
+        self._is_in_dependency = is_entered_by_dependency()
+        forget_ended_blocks()
+        enclosing_blocks.set((*enclosing_blocks.get(), self))
+
+    def enter_thread(self, owner: object) -> None:
+        vars(self._held).pop("_block", None)
+        self._task = None
+        self._thread = threading.current_thread()
+        self._enclose()
+        self._prepare_thread()
+        if isinstance(owner, PooledCaller):
+            _pooled[self] = owner
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the lock is lost, or was lost when an async block ended."""
+        if not self.is_open:
+            return self.has_abandoned_work
+        # Do not ask `held.lost`. At exit it is set early, while the lock still protects a daemon thread's last write.
+        return not (self._held._given_up or all(contender.is_held for contender in self._contenders))
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether an async holder has been cancelled, or has left the block."""
+        return self._task is not None and (not self.is_open or self._task.cancelling() > self._cancellations)
+
+    def note_statement(self) -> None:
+        """Record that the current task or call works for the block."""
+        if self._task is None or self.is_cancelled:
+            return
+        if (task := _current_task()) is not None:
+            self._early_tasks.add(task)
+        elif self not in (blocks := _queried_under.get()):
+            _queried_under.set((*(block for block in blocks if block.is_open), self))
+
+    def stops_caller(self, *, is_early_transaction: bool = False) -> bool:
+        """Return whether the current code may write only while it handles an exception; see the module's table.
+
+        Args:
+            is_early_transaction: Whether the block used the caller's transaction before its holder was cancelled.
+        """
+        if not self.is_lost:
+            return False
+        task = _current_task()
+        if self._task is None or task is self._task:
+            return self.is_open
+        if is_early_transaction or threading.current_thread() in stand_ins:
+            return True
+        if not self.is_open:
+            return task is None and any(is_running() for is_running in self._abandoned_calls)
+        is_early = self in _queried_under.get() if task is None else task in self._early_tasks
+        return is_early or not self.is_cancelled
+
+    def is_failure(self, error: BaseException | None) -> bool:
+        """Return whether code that handles this exception may be recording the block's failure."""
+        if error is None or id(error) == self._outer_error_id:
+            return False
+        return _NO_ROW.isdisjoint(kind.__name__ for kind in type(error).__mro__)
+
+    def cancel_holder(self) -> None:
+        """Report the loss now, if this is the holder's loop. The timer that would do so may not have run yet."""
+        self._held.lost.is_set()
+
+    def refusal(self) -> SessionLostError:
+        """Return the error for a write or a commit after the loss."""
+        return SessionLostError(f"{self._held.lost_error()}; its block cannot write to the database or commit")
+
+    def worker(self) -> object:
+        """Return what identifies the current code for :meth:`has_waited_for`."""
+        return _current_task() or threading.current_thread()
+
+    def has_waited_for(self, worker: object) -> bool:
+        """Return whether a worker's transaction is the block's, and not that of background work which goes on."""
+        if isinstance(worker, asyncio.Task):
+            is_dependencys_request = self in _pooled and worker is _pooled[self].task()
+            return worker is self._task or worker.done() or is_dependencys_request
+        if self._task is None:
+            return worker is self._thread or self in _pooled
+        return not self._running_calls()
+
+    def _running_calls(self) -> list[IsRunning]:
+        return running_calls(lambda context: self in context.get(enclosing_blocks, ()), self.acquisition.session.ttl)
+
+    def _uncommitted_error(self) -> RuntimeError | None:
+        found = next(filter(None, (observer.uncommitted() for observer in list(self.observers.values()))), None)
+        if found is None:
+            return None
+        error = RuntimeError(f"{self._what} ended before the commit of its update, which could then be lost: {found}")
+        # A dependency ends after the response was sent. An exception would roll back what was reported as done.
+        if self._is_in_dependency:
+            logger.error("%s", error)
+            return None
+        return error
+
+    def end(self, *, must_have_committed: bool) -> RuntimeError | None:
+        """Record that the holder has left the block. Return the error for an update that is not committed yet."""
+        try:
+            return self._uncommitted_error() if must_have_committed and self._pid == os.getpid() else None
+        finally:
+            self._close()
+
+    def _close(self) -> None:
+        self.has_abandoned_work = self._task is not None and self.is_lost
+        if self.has_abandoned_work:
+            self._abandoned_calls = self._running_calls()
+        else:
+            self.observers.clear()
+        self.is_open = False
+        _pooled.pop(self, None)
+        vars(self._held).pop("_block", None)
+        enclosing_blocks.set(tuple(block for block in enclosing_blocks.get() if block is not self))
+
+
+def current_blocks() -> Sequence[Block]:
+    """Return the open or lost blocks to which the current code belongs. Hot path: every SQL statement calls this."""
+    blocks: Sequence[Any] = enclosing_blocks.get()
+    if _pooled:
+        task = _current_task()
+        caller = pooled_caller(threading.current_thread()) if task is None else pooled_caller_of(task)
+        of_request = [block for block, owner in _pooled.copy().items() if owner is caller]
+        blocks = list(dict.fromkeys((*blocks, *of_request)))
+    # A forked child inherits the context, but not the locks.
+    return blocks and [block for block in blocks if (block.is_open or block.is_lost) and block._pid == os.getpid()]
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    return None if running_loop() is None else asyncio.current_task()

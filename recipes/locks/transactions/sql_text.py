@@ -1,0 +1,103 @@
+"""Finds out what a SQL statement reads and writes. Only the database knows that of a function, so it is asked."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+FUNCTIONS_MAX = 10_000
+"""Bounds the cached answers for a program that generates the names in its statements."""
+
+_NOT_WRITES = frozenset(
+    {"select", "with", "values", "explain", "show", "describe", "pragma", "set", "reset", "declare", "fetch", "close"}
+    | {"begin", "savepoint", "release", "rollback"}
+)
+"""How the statements begin that need not change a row. Any other statement counts as a write."""
+
+_PART = r'(?:"[^"]+"|`[^`]+`|\[[^]]+]|\w+)'
+_SCHEMA = rf"(?:{_PART}\.)*"
+
+_TEXT = re.compile(r"""("[^"]*"|`[^`]*`)|'[^']*'|--[^\n]*|/\*.*?\*/""", re.S)
+_FIRST_WORD = re.compile(r"(?:^|;)[\s(]*(\w+)")
+_CHANGED = re.compile(
+    r"\b(?:(?:insert|replace|merge)(?:\s+\w+){0,2}?\s+into|delete\s+from|update(?!\s+set\b)(?=\s[^;]*?\bset\b))"
+    rf"\s+(?:only\s+|ignore\s+|or\s+\w+\s+)?{_SCHEMA}({_PART})"
+)
+_FROM = re.compile(rf"\b(?:from|join)[\s(]+(?=((?:{_SCHEMA}{_PART}(?:\s+as)?(?:\s+{_PART})?\s*,\s*)*{_SCHEMA}{_PART}))")
+_LISTED = re.compile(rf"(?:^|,)\s*{_SCHEMA}({_PART})")
+_LOCKS_ROWS = re.compile(r"\bfor\s+(?:no\s+key\s+)?update\b")
+_CALLED = re.compile(r'\b(\w+)["`]?\s*\(')
+
+_MYSQL_FUNCTIONS = "SELECT lower(routine_name) FROM information_schema.routines WHERE lower(routine_name) IN ({})"
+_WRITING_FUNCTIONS = {
+    # PostgreSQL lets only a volatile function write. MariaDB does not enforce what a function declares.
+    "postgresql": (
+        "SELECT lower(proname) FROM pg_catalog.pg_proc JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace "
+        "WHERE provolatile = 'v' AND nspname <> 'pg_catalog' AND lower(proname) IN ({})"
+    ),
+    "mysql": _MYSQL_FUNCTIONS,
+    "mariadb": _MYSQL_FUNCTIONS,
+}
+
+_can_write: dict[tuple[object, str], bool] = {}
+
+
+class Statement:
+    """The text of one call, which may consist of several statements.
+
+    >>> statement = Statement('SET LOCAL a = 1; UPDATE shop."Stock" SET count = 0')
+    >>> statement.is_write, statement.tables_changed
+    (True, {'stock'})
+
+    Attributes:
+        code: The text in lower case, without its comments and string literals.
+        tables_changed: The tables of its ``INSERT``, ``UPDATE`` and ``DELETE`` clauses, without their schemas.
+    """
+
+    def __init__(self, sql: object) -> None:
+        self.code = _TEXT.sub(lambda found: found[1] or " ", str(sql)).lower()
+        self.tables_changed = _unquoted(_CHANGED.findall(self.code))
+
+    @property
+    def is_write(self) -> bool:
+        """Whether it may change a row by itself, and not only through a function."""
+        return bool(self.tables_changed) or not _NOT_WRITES.issuperset(_FIRST_WORD.findall(self.code))
+
+    @property
+    def tables_read(self) -> set[str]:
+        """The tables of its ``FROM`` and ``JOIN`` clauses, without their schemas."""
+        return _unquoted([name for listed in _FROM.findall(self.code) for name in _LISTED.findall(listed)])
+
+    @property
+    def locks_rows(self) -> bool:
+        """Whether it has a ``FOR UPDATE`` clause."""
+        return _LOCKS_ROWS.search(self.code) is not None
+
+    def may_write(self, vendor: str, database: object, new_cursor: Callable[[], Any]) -> bool:
+        """Return whether it is a write, or calls a stored function that can write.
+
+        Args:
+            database: Identifies the database, which is asked only once about each name.
+            new_cursor: Returns a cursor of the driver.
+        """
+        if self.is_write:
+            return True
+        if vendor not in _WRITING_FUNCTIONS:
+            return False
+        answers = {name: _can_write.get((database, name)) for name in _CALLED.findall(self.code)}
+        if unknown := [name for name, answer in answers.items() if answer is None]:
+            with closing(new_cursor()) as cursor:
+                # The names consist of word characters, so they need no escaping.
+                cursor.execute(_WRITING_FUNCTIONS[vendor].format(", ".join(f"'{name}'" for name in unknown)))
+                writing = {name for (name,) in cursor.fetchall()}
+            if len(_can_write) >= FUNCTIONS_MAX:
+                _can_write.clear()
+            for name in unknown:
+                answers[name] = _can_write[database, name] = name in writing
+        return any(answers.values())
+
+
+def _unquoted(names: list[str]) -> set[str]:
+    return {name.strip('"`[]') for name in names}

@@ -1,0 +1,243 @@
+"""Shows SQLAlchemy's statements and commits to the blocks under which they run, through its public events.
+
+A lock is not kept until the commit, as it is for Django. FastAPI commits on one of its 40 threads, and all of them may
+be waiting for that lock. So a block that has read a table and then changed it must commit before it ends.
+
+A test's fixture may wrap everything in a transaction that never commits. Therefore the end of a session's transaction
+counts as a commit, and so does the release of a savepoint that no session has begun.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet, ref
+
+from recipes.locks.transactions.block import Block, current_blocks
+from recipes.locks.transactions.sql_text import Statement
+
+COMMIT_AFTER_LOCK = "commit_after_lock"
+"""The execution option that lets the transactions of an engine, a connection or a statement outlast a lock."""
+
+_sessions: WeakKeyDictionary[Any, list[ref[Any]]] = WeakKeyDictionary()
+"""The sessions of each connection. Only a fixture's connection has several."""
+
+_watched_connections: WeakSet[Any] = WeakSet()
+"""The connections that a block has used, and whose commits are therefore checked."""
+
+
+@dataclass
+class _Use:
+    """What a block has done in one transaction.
+
+    Attributes:
+        worker: The task or thread of the latest statement.
+        is_early: Whether it began before the block's holder was cancelled.
+        updated: The tables that it has changed after the block had read them.
+        savepoints: What ``updated`` was when each open savepoint began.
+    """
+
+    worker: object
+    is_early: bool
+    may_outlast: bool = False
+    updated: frozenset[str] = frozenset()
+    savepoints: list[frozenset[str]] = field(default_factory=list)
+    sessions: WeakSet[Any] = field(default_factory=WeakSet)
+
+    def follow_savepoints(self, code: str) -> None:
+        if code.startswith("savepoint "):
+            self.savepoints.append(self.updated)
+        elif code.startswith(("release ", "rollback to ")):
+            before = self.savepoints.pop() if self.savepoints else frozenset()
+            if code.startswith("rollback") or not any(session.in_nested_transaction() for session in self.sessions):
+                self.updated = before
+
+
+class _Observer:
+    """What one block has done through SQLAlchemy."""
+
+    def __init__(self, block: Block) -> None:
+        self._block = block
+        self._read: set[str] = set()
+        self._latest_uses: WeakKeyDictionary[Any, _Use] = WeakKeyDictionary()
+        """By session."""
+        self.uses: WeakKeyDictionary[Any, _Use] = WeakKeyDictionary()
+        """By transaction."""
+
+    def record(self, connection: Any, statement: Statement, *, may_outlast: bool) -> None:
+        if (transaction := connection.get_transaction()) is None:
+            return
+        worker = self._block.worker()
+        if (use := self.uses.get(transaction)) is None:
+            use = self.uses[transaction] = _Use(worker, is_early=not self._block.is_cancelled)
+        use.worker = worker
+        use.may_outlast |= may_outlast
+        for session in filter(None, (reference() for reference in _sessions.get(connection, ()))):
+            use.sessions.add(session)
+            self._latest_uses[session] = use
+        use.follow_savepoints(statement.code)
+        if statement.tables_changed:
+            use.updated |= statement.tables_changed & self._read
+        elif not use.may_outlast:
+            self._read |= statement.tables_read
+
+    def end_session_transaction(self, session: Any) -> None:
+        # A session is unknown if it had begun before the listeners were added. Any connection may then be its own.
+        is_known = session in self._latest_uses
+        for use in list(self.uses.values()):
+            if session in use.sessions or not (is_known or use.sessions or _is_bound_to_engine(session)):
+                use.updated = frozenset()
+
+    def uncommitted(self) -> str | None:
+        flushed = [
+            (use, use.updated)
+            for transaction, use in list(self.uses.items())
+            if use.updated and transaction.is_valid and not _commits_each_statement(transaction.connection)
+        ]
+        for use, tables in flushed:
+            if self._must_commit(use):
+                return _remedy(min(tables))
+        for session, use in list(self._latest_uses.items()):
+            if self._must_commit(use) and (unflushed := self._read & _unflushed_tables(session)):
+                return _remedy(min(unflushed))
+        return None
+
+    def _must_commit(self, use: _Use) -> bool:
+        return not use.may_outlast and self._block.has_waited_for(use.worker)
+
+
+def _remedy(table: str) -> str:
+    return (
+        f"its block has read and changed the table {table}; begin and commit the transaction inside the lock, as in "
+        "`with svc.lock(name), session.begin():`, or set the execution option "
+        f"{COMMIT_AFTER_LOCK}=True if the lock does not protect that table"
+    )
+
+
+def observe_sqlalchemy() -> None:
+    """Add the listeners for the parts of SQLAlchemy that the process has imported."""
+    if "sqlalchemy.engine" in sys.modules and _listen_to_engines() and "sqlalchemy.orm" in sys.modules:
+        _listen_to_sessions()
+
+
+@cache
+def _listen_to_engines() -> bool:
+    from sqlalchemy import __version__, engine, event
+
+    if __version__.startswith(("0.", "1.")):
+        return False
+    # These are events of the dialect. A listener for one of the engine's would slow every transaction down by far more.
+    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+        event.listen(engine.Engine, name, _before_statement)
+    return True
+
+
+@cache
+def _listen_to_sessions() -> None:
+    from sqlalchemy import event, orm
+
+    event.listen(orm.Session, "after_begin", _after_session_begin)
+    event.listen(orm.Session, "after_transaction_end", _after_session_transaction)
+
+
+def _observer_of(block: Block) -> _Observer:
+    observer: _Observer = block.observers.get(_Observer) or block.observers.setdefault(_Observer, _Observer(block))
+    return observer
+
+
+def _before_statement(_cursor: object, sql: str, *arguments: Any) -> None:
+    """Hot path: a program that takes no lock runs this for every statement."""
+    if not (blocks := current_blocks()) or (context := arguments[-1]) is None:
+        return
+    connection = context.root_connection
+    if connection not in _watched_connections:
+        from sqlalchemy import event
+
+        event.listen(connection, "commit", _before_commit)
+        _watched_connections.add(connection)
+    statement = Statement(sql)
+    # The database itself makes the next holder wait for the rows of a query with FOR UPDATE.
+    may_outlast = statement.locks_rows or bool(context.execution_options.get(COMMIT_AFTER_LOCK))
+    database = connection.dialect.name, connection.engine.url, connection.connection.cursor
+    for block in blocks:
+        if _is_stopped(block, connection) and statement.may_write(*database):
+            _refuse(block, connection)
+        block.note_statement()
+        _observer_of(block).record(connection, statement, may_outlast=may_outlast)
+
+
+def _before_commit(connection: Any) -> None:
+    for block in current_blocks():
+        if _is_stopped(block, connection):
+            try:
+                _refuse(block, connection)
+            except BaseException:
+                # After a failed commit, SQLAlchemy sends no ROLLBACK. The connection's next commit would include these
+                # writes.
+                connection.connection.rollback()
+                raise
+
+
+def _is_stopped(block: Block, connection: Any) -> bool:
+    if not block.is_lost or connection.invalidated:
+        return False
+    transaction = connection.get_transaction()
+    use = None if transaction is None else _observer_of(block).uses.get(transaction)
+    return block.stops_caller(is_early_transaction=use is not None and use.is_early)
+
+
+def _refuse(block: Block, connection: Any) -> None:
+    """Raise, unless the caller is handling a failure."""
+    if block.is_failure(sys.exception()):
+        return
+    if not connection.dialect.is_async:
+        raise block.refusal()
+
+    # This listener runs in a greenlet, which does not see the exception that its task is handling.
+    async def refuse_in_task(_driver: object) -> None:
+        if not block.is_failure(sys.exception()):
+            # Let the holder's cancellation arrive here. It would otherwise interrupt the recording of the failure.
+            block.cancel_holder()
+            await asyncio.sleep(0)
+            raise block.refusal()
+
+    connection.connection.dbapi_connection.run_async(refuse_in_task)
+
+
+def _after_session_begin(session: Any, _transaction: object, connection: Any) -> None:
+    earlier = _sessions.get(connection, ())
+    _sessions[connection] = [*(other for other in earlier if other() not in (None, session)), ref(session)]
+
+
+def _after_session_transaction(session: Any, transaction: Any) -> None:
+    if transaction.parent is None:
+        for block in current_blocks():
+            _observer_of(block).end_session_transaction(session)
+
+
+def _is_bound_to_engine(session: Any) -> bool:
+    from sqlalchemy import Engine
+
+    return isinstance(session.bind, Engine)
+
+
+def _unflushed_tables(session: Any) -> set[str]:
+    """Return the tables that a session's next flush will change."""
+    from sqlalchemy.orm import object_mapper
+
+    objects = (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))
+    return {table.name.lower() for mapper in set(map(object_mapper, objects)) for table in mapper.tables}
+
+
+def _commits_each_statement(connection: Any) -> bool:
+    """Return whether the writes so far are committed, because the driver is in autocommit mode."""
+    if connection.dialect.name == "sqlite":
+        return not getattr(connection.connection.driver_connection, "in_transaction", True)
+    try:
+        return bool(connection.dialect.detect_autocommit_setting(connection.connection.dbapi_connection))
+    except (AttributeError, NotImplementedError):
+        # SQLAlchemy has that method since version 2.0.43, and not for every driver. An error needs certainty.
+        return True
