@@ -1,4 +1,4 @@
-"""A transactional outbox and inbox for SQLAlchemy, on PostgreSQL, MariaDB and SQLite.
+"""A transactional outbox and inbox, and a fence, for SQLAlchemy, on PostgreSQL, MariaDB and SQLite.
 
 Start with ``_outbox.py``.
 """
@@ -14,7 +14,8 @@ with requires_extra("sqlalchemy"):
             "[sqlalchemy]"
         )
 
+    from recipes.integrations.sqlalchemy._fence import AsyncFence, Fence
     from recipes.integrations.sqlalchemy._inbox import AsyncInbox, Inbox
     from recipes.integrations.sqlalchemy._outbox import AsyncOutbox, Outbox
 
-__all__ = ["AsyncInbox", "AsyncOutbox", "Inbox", "Outbox"]
+__all__ = ["AsyncFence", "AsyncInbox", "AsyncOutbox", "Fence", "Inbox", "Outbox"]

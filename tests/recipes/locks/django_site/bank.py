@@ -26,6 +26,7 @@ database = {
 }
 settings.configure(
     DATABASES={"default": {**database, "ATOMIC_REQUESTS": True}, "other": database},
+    INSTALLED_APPS=["recipes.integrations.django.fence"],
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["*"],
     SECRET_KEY="only for tests",

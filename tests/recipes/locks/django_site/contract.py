@@ -10,15 +10,21 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
-from django.db import connections, transaction
+from django.core.exceptions import ObjectDoesNotExist
+from django.core.management import call_command
+from django.db import connection, connections, transaction
 from django.test import TestCase
+from django.test.utils import CaptureQueriesContext
 
+import recipes
 from recipes import sync
 from recipes.errors import AcquireTimeoutError, SessionLostError
+from recipes.integrations._outbox.tables import MissingTableError
+from recipes.integrations.django.fence import fence
 from recipes.locks.transactions import transaction as kept_locks
 from recipes.service.declarations import lock_in_transaction
 from tests.recipes.locks.django_site.bank import add_one, add_one_async, balance_of, open_account, svc
@@ -38,7 +44,7 @@ def new_account() -> str:
 def account() -> Iterator[str]:
     yield new_account()
     until(lambda: not kv.range("locks/", prefix=True))
-    assert (kept_locks.active, kept_locks.local_waiters, kept_locks.lent) == (set(), set(), {})
+    assert (kept_locks.active, kept_locks.local_waiters) == (set(), set())
 
 
 @pytest.fixture
@@ -339,20 +345,17 @@ def test_long_transaction_commits_if_nobody_waits(account, name, short_bound, mo
 
 
 @pytest.mark.parametrize("kept", ["", "/lines/2"])
-def test_view_that_waits_for_its_own_readers_commits(account, name, short_bound, start, kept):
-    inside = threading.Lock()
-
-    def read() -> int:
+def test_view_that_waits_for_its_own_readers_commits_and_they_are_refused(account, name, short_bound, start, kept):
+    def read() -> None:
         with svc.lock(name):
-            assert inside.acquire(blocking=False), "the lock has two holders"
-            balance = balance_of(account)
-            inside.release()
-        return balance
+            pytest.fail("the lock has two holders")
 
     with transaction.atomic():
         with svc.lock(name + kept):
             add_one(account)
-        assert [reading.result(SECONDS_MAX) for reading in [start(read) for _ in range(6)]] == [0] * 6
+        for reading in [start(read) for _ in range(6)]:
+            with pytest.raises(SessionLostError, match="was not acquired: another transaction"):
+                reading.result(SECONDS_MAX)
         with svc.lock(name):
             add_one(account)
     assert balance_of(account) == 2
@@ -361,33 +364,10 @@ def test_view_that_waits_for_its_own_readers_commits(account, name, short_bound,
 def test_view_that_waits_for_its_own_writer_ends_and_loses_no_update(account, name, short_bound, start):
     with transaction.atomic():
         deposit(account)
-        with pytest.raises(SessionLostError, match="does not allow a write"):
+        with pytest.raises(SessionLostError, match="was not acquired: another transaction"):
             start(deposit, account).result(SECONDS_MAX)
     start(deposit, account).result(SECONDS_MAX)
     assert balance_of(account) == 2
-
-
-def test_borrower_that_writes_on_another_thread_loses_no_update(account, name, short_bound, start):
-    has_read = threading.Event()
-
-    def write(balance: int) -> None:
-        with connections["default"].cursor() as cursor:
-            cursor.execute("UPDATE accounts SET balance = %s WHERE name = %s", [balance, account])
-
-    def borrow() -> None:
-        with svc.lock(name):
-            balance = balance_of(account)
-            has_read.set()
-            start(write, balance + 10).result(SECONDS_MAX)
-
-    with suppress(SessionLostError), transaction.atomic():
-        deposit(account)
-        commits = []
-        transaction.on_commit(lambda: commits.append(1))
-        borrowing = start(borrow)
-        assert has_read.wait(SECONDS_MAX)
-    borrowing.result(SECONDS_MAX)
-    assert balance_of(account) == 10 + len(commits)
 
 
 @pytest.mark.parametrize("kept", ["", "/lines/2"])
@@ -423,7 +403,8 @@ def test_waiters_are_found_with_a_role_that_may_read_only_its_locks(account, nam
         with sync.Client(node.endpoint, user="bank", password="secret") as narrow, transaction.atomic():
             with sync.Lock(narrow, name):
                 add_one(account)
-            assert start(read).result(SECONDS_MAX) == 0
+            with pytest.raises(SessionLostError, match="was not acquired: another transaction"):
+                start(read).result(SECONDS_MAX)
 
 
 def test_kept_lock_of_a_closed_client_is_left_to_expire(account, name):
@@ -521,3 +502,205 @@ def test_async_block_that_cannot_ask_its_busy_thread_may_write_only_outside_a_tr
         async_to_sync(deposit_while_busy)()
     async_to_sync(deposit_while_busy)()
     assert balance_of(account) == 1
+
+
+@pytest.fixture(scope="module")
+def _functions() -> None:
+    with connection.cursor() as cursor:
+        update = "UPDATE accounts SET balance = balance + 1 WHERE name = $1"
+        cursor.execute(f"CREATE FUNCTION add_to(text) RETURNS void LANGUAGE sql AS '{update}'")
+        cursor.execute("CREATE FUNCTION twice(int) RETURNS int STABLE LANGUAGE sql AS 'SELECT 2 * $1'")
+
+
+def copy_in(cursor, account: str) -> None:
+    with cursor.copy("COPY accounts FROM STDIN") as copy:
+        copy.write_row((f"{account}-copy", 0))
+
+
+def copy_out(cursor, _: str) -> None:
+    with cursor.copy("COPY accounts TO STDOUT") as copy:
+        assert list(copy)
+
+
+WRITES = {
+    "after SET": lambda cursor, _: cursor.execute("SET LOCAL lock_timeout = '2s'; DELETE FROM accounts WHERE false"),
+    "function": lambda cursor, account: cursor.execute("SELECT add_to(%s)", [account]),
+    "function of rows": lambda cursor, one: cursor.execute(
+        'SELECT "add_to"(name) FROM accounts WHERE name = %s', [one]
+    ),
+    "callproc": lambda cursor, account: cursor.callproc("add_to", [account]),
+    "copy": copy_in,
+}
+READS = {
+    "stable function": lambda cursor, _: cursor.execute("SELECT twice(1), random(), count(*) FROM accounts"),
+    "comment": lambda cursor, _: cursor.execute("/* add_to(1); UPDATE */ WITH one AS (SELECT ';x') SELECT * FROM one"),
+    "copy out": copy_out,
+}
+
+
+@pytest.mark.usefixtures("_functions")
+@pytest.mark.parametrize("is_debugged", [False, True])
+@pytest.mark.parametrize("kind", WRITES | READS)
+def test_only_a_write_keeps_the_lock_however_it_is_sent(account, name, kind, is_debugged, monkeypatch):
+    monkeypatch.setattr(connections["default"], "force_debug_cursor", is_debugged)
+    with connection.cursor() as cursor, transaction.atomic():
+        with svc.lock(name):
+            (WRITES | READS)[kind](cursor, account)
+        assert keys_of(name) == (kind in WRITES)
+
+
+def test_question_about_a_function_is_not_among_the_applications_queries(account, name):
+    with transaction.atomic(), svc.lock(name), CaptureQueriesContext(connections["default"]) as queries:
+        connection.cursor().execute("SELECT cbrt(8)")
+    assert len(queries) == 1
+
+
+@pytest.fixture
+def _manual_commits(account) -> Iterator[None]:
+    transaction.set_autocommit(False)
+    yield
+    transaction.rollback()
+    transaction.set_autocommit(True)
+
+
+@pytest.mark.usefixtures("_manual_commits")
+@pytest.mark.parametrize("writes_again", [False, True])
+def test_lock_lasts_until_the_manual_commit_of_its_last_write(account, name, writes_again):
+    with svc.lock(name):
+        add_one(account)
+        transaction.commit()
+        if writes_again:
+            add_one(account)
+    assert keys_of(name) == writes_again
+    transaction.commit()
+    assert keys_of(name) == 0
+
+
+def test_lock_that_is_older_than_the_transaction_must_not_end_before_it(account, name):
+    with pytest.raises(RuntimeError, match="ended before the commit"), ExitStack() as stack, svc.lock(name):
+        stack.enter_context(transaction.atomic())
+        add_one(account)
+    assert balance_of(account) == 0
+
+
+async def deposit_under_async_class(account: str, work: Callable[[str], object] = add_one) -> None:
+    async with recipes.Client.from_env() as client, recipes.Lock(client, f"locks/accounts/{account}"):
+        await sync_to_async(work)(account)
+
+
+def test_async_lock_class_must_not_end_before_the_commit_of_its_write(account):
+    with pytest.raises(RuntimeError, match="ended before the commit"), transaction.atomic():
+        async_to_sync(deposit_under_async_class)(account)
+    with transaction.atomic():
+        async_to_sync(deposit_under_async_class)(account, balance_of)
+    async_to_sync(deposit_under_async_class)(account)
+    async_to_sync(deposit_under_async_class)(account, transaction.atomic(add_one))
+    assert balance_of(account) == 2
+
+
+def test_async_lock_class_can_write_in_a_test_case(account):
+    atomics = TestCase._enter_atomics()
+    try:
+        async_to_sync(deposit_under_async_class)(account, transaction.atomic(add_one))
+        assert balance_of(account) == 1
+    finally:
+        TestCase._rollback_atomics(atomics)
+
+
+def lose(held) -> None:
+    kv.delete(held.key)
+    assert held.lost.wait(SECONDS_MAX)
+
+
+@pytest.mark.usefixtures("_functions")
+@pytest.mark.parametrize("kind", WRITES)
+def test_lost_block_cannot_write_but_can_read(account, name, kind):
+    with pytest.raises(SessionLostError, match="cannot write"), svc.lock(name) as held, connection.cursor() as cursor:
+        lose(held)
+        seen = balance_of(account)
+        WRITES[kind](cursor, account)
+    assert seen == balance_of(account) == 0
+
+
+@pytest.mark.parametrize("hold", [svc.lock, lambda name: sync.Election(kv, name).lead()])
+def test_lost_block_cannot_commit(account, name, hold):
+    with pytest.raises(SessionLostError, match="cannot write"), hold(name) as held, transaction.atomic():
+        add_one(account)
+        lose(held)
+    assert (balance_of(account), transaction.get_autocommit()) == (0, True)
+
+
+@pytest.mark.parametrize(("error", "balance"), [(ValueError, 1), (ObjectDoesNotExist, 0)])
+def test_lost_block_can_record_a_failure_but_cannot_create_a_missing_row(account, name, error, balance):
+    with pytest.raises(SessionLostError), svc.lock(name) as held:
+        lose(held)
+        try:
+            raise error
+        except error:
+            transaction.atomic(add_one)(account)
+    assert balance_of(account) == balance
+
+
+def test_fence_needs_its_table_and_a_transaction_and_rejects_an_earlier_token(account, name):
+    with pytest.raises(MissingTableError, match="migrate"), svc.lock(name) as held, transaction.atomic():
+        fence(held)
+    call_command("migrate", verbosity=0)
+    call_command("makemigrations", "kvserver_fence", check=True, dry_run=True, verbosity=0)
+    with svc.lock(name) as held:
+        with pytest.raises(RuntimeError, match="needs a transaction"):
+            fence(held)
+        for _ in range(2):
+            with transaction.atomic("other"):
+                fence(held, using="other")
+        connection.cursor().execute("UPDATE kvserver_fence SET token = token + 1")
+        with pytest.raises(SessionLostError, match="a later holder"), transaction.atomic():
+            fence(held)
+
+    # The kept key of a longer name stands in for this lock, which still has to use its own row.
+    connection.cursor().execute("UPDATE kvserver_fence SET token = token + 1000")
+    with pytest.raises(SessionLostError, match="a later holder"), transaction.atomic():
+        with svc.lock(f"{name}/lines/2"):
+            add_one(account)
+        with svc.lock(name) as held:
+            fence(held)
+
+
+@pytest.fixture
+def sqlite(tmp_path) -> Iterator[str]:
+    options = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "db", "OPTIONS": {"timeout": 5}}
+    connections.settings["sqlite"] = connections.settings["other"] | options
+    connections["sqlite"].cursor().execute("CREATE TABLE accounts AS SELECT 'ada' AS name, 0 AS balance")
+    yield "sqlite"
+    connections["sqlite"].close()
+    del connections["sqlite"], connections.settings["sqlite"]
+
+
+def test_waiter_that_has_read_does_not_fail_the_commit_on_sqlite(name, sqlite, start):
+    def show() -> int:
+        with transaction.atomic(sqlite):
+            balance_of("ada", sqlite)
+            with svc.lock(name):
+                return balance_of("ada", sqlite)
+
+    def show_without_transaction() -> int:
+        with svc.lock(name):
+            return balance_of("ada", sqlite)
+
+    with transaction.atomic(sqlite):
+        with svc.lock(name):
+            add_one("ada", sqlite)
+        reader = start(show)
+        until(lambda: keys_of(name) == 2)
+        next_holder = start(show_without_transaction)
+        until(lambda: keys_of(name) == 3)
+    assert (reader.result(SECONDS_MAX), next_holder.result(SECONDS_MAX)) == (0, 1)
+    assert connections[sqlite].cursor().execute("PRAGMA busy_timeout").fetchone() == (5000,)
+
+
+def test_resuming_autocommit_on_sqlite_commits_and_releases_the_lock(name, sqlite):
+    transaction.set_autocommit(False, sqlite)
+    with svc.lock(name):
+        add_one("ada", sqlite)
+    assert keys_of(name) == 1
+    transaction.set_autocommit(True, sqlite)
+    assert (keys_of(name), balance_of("ada", sqlite)) == (0, 1)

@@ -1,0 +1,44 @@
+"""What the fences of SQLAlchemy and Django share.
+
+The fence's table has a row for each lock or election, with the newest fencing token that the database has seen. A
+transaction stores its holder's token there, which also locks the row until the transaction ends. So a former holder's
+transaction either ends before its successor's begins to read, or finds a larger token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+from recipes import HeldLock, HeldLocks, Leadership, sync
+from recipes._runtime.wrapper import Wrapper
+from recipes.errors import SessionLostError
+from recipes.integrations._outbox.rows import digest
+from recipes.locks.exclusive_holds import exclusive_holds
+from recipes.service.handlers.blocking_view import BlockingView, target_of
+
+Fenced: TypeAlias = HeldLock | HeldLocks | Leadership | sync.HeldLock | sync.HeldLocks | sync.Leadership
+
+
+def store_tokens(held: Fenced, table: str, store: Callable[[str, int], bool]) -> None:
+    """Store the token of each lock that ``held`` stands for, and raise ``SessionLostError`` if one is lost.
+
+    Args:
+        store: Takes the id of a row and a token. It locks the row, and returns False if that has a larger token.
+    """
+    inner = target_of(held) if isinstance(held, BlockingView) else Wrapper.unwrap(held)
+    if not (by_name := exclusive_holds(inner)):
+        raise TypeError(
+            "held: expected the handle of an exclusive lock or a leadership, as in `with svc.lock(name) as held`, "
+            f"not {held!r}"
+        )
+    for name, one in by_name.items():
+        one.check()
+        is_newest = store(digest(one.session.client.namespace.hex(), name), one.fencing_token)
+        # Check again, because the row may have been locked for a long time.
+        one.check()
+        if not is_newest:
+            raise SessionLostError(
+                f"a later holder of {name!r} has used the database; if the store was replaced by an empty one instead, "
+                f"stop all holders and run DELETE FROM {table}"
+            )

@@ -1,0 +1,11 @@
+"""The installed app with the table of the fence."""
+
+from django.apps import AppConfig
+
+
+class FenceConfig(AppConfig):  # type: ignore[misc]
+    """A separate app, so that only the projects that want its table get a migration."""
+
+    name = "recipes.integrations.django.fence"
+    label = "kvserver_fence"
+    verbose_name = "Fence"

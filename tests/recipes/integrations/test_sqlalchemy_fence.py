@@ -1,0 +1,132 @@
+"""The fence orders the transactions of a lock's holders. Django's fence is tested with Django's locks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from sqlalchemy import Engine, MetaData, NullPool, create_engine, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+import recipes
+from recipes import SessionLostError, sync
+from recipes.integrations._outbox.tables import MissingTableError
+from recipes.integrations.sqlalchemy import AsyncFence, Fence
+from tests.support.databases import MariaDB, PostgreSQL, async_url
+from tests.support.waiting import SECONDS_MAX, until
+
+metadata = MetaData()
+fence = Fence(metadata)
+
+SERVERS = [pytest.param(kind, marks=[pytest.mark.slow, pytest.mark.processes]) for kind in (PostgreSQL, MariaDB)]
+
+
+@pytest.fixture(scope="module", params=[pytest.param(None, id="SQLite"), *SERVERS])
+def url(request, tmp_path_factory) -> Iterator[str]:
+    if request.param is None:
+        yield f"sqlite:///{tmp_path_factory.mktemp('fence')}/db"
+    else:
+        with request.param() as server:
+            yield server.create_database()
+
+
+@pytest.fixture
+def engine(url) -> Engine:
+    engine = create_engine(url, poolclass=NullPool)
+    metadata.drop_all(engine)
+    metadata.create_all(engine)
+    return engine
+
+
+@pytest.fixture
+def client(node, namespace) -> Iterator[sync.Client]:
+    with sync.Client(node.endpoint, namespace=namespace, timeout=SECONDS_MAX) as client:
+        yield client
+
+
+def tokens(engine: Engine) -> list[int]:
+    with engine.connect() as db:
+        return sorted(db.scalars(text("SELECT token FROM recipes_fence")))
+
+
+def test_each_name_has_one_row_with_its_newest_token(client, engine):
+    sessions = scoped_session(sessionmaker(engine))
+    blocks = [
+        sync.MultiLock(client, ["a", "b"]),
+        sync.Lock(client, "a"),
+        sync.RWLock(client, "c").write_lock(),
+        sync.Election(client, "d").lead(),
+        sync.MultiLock(client, ["b"]),
+    ]
+    newest = []
+    for block in blocks:
+        with block as held, sessions.begin():
+            fence(sessions, held)
+            newest.append(one := held["b"] if isinstance(held, sync.HeldLocks) else held)
+            fence(sessions, one)
+    assert tokens(engine) == [held.fencing_token for held in newest[1:]]
+
+
+def test_earlier_token_is_rejected_although_its_holder_has_not_noticed(client, engine):
+    with sync.Lock(client, "a") as held:
+        with engine.begin() as db:
+            fence(db, held)
+            db.execute(text("UPDATE recipes_fence SET token = token + 1"))
+        with engine.begin() as db, pytest.raises(SessionLostError, match="later holder of 'a'"):
+            fence(db, held)
+    assert tokens(engine) == [held.fencing_token + 1]
+
+
+def test_lost_lock_is_rejected_before_a_successor_has_written(client, engine):
+    with sync.Lock(client, "a", on_lost="event") as held:
+        client.delete(held.key)
+        assert held.lost.wait(SECONDS_MAX)
+        with engine.begin() as db, pytest.raises(SessionLostError, match="no longer held"):
+            fence(db, held)
+    assert tokens(engine) == []
+
+
+def test_next_holder_reads_after_a_commit_that_outlasts_the_lock(client, engine):
+    def read() -> int:
+        with sync.Lock(client, "a") as held, engine.begin() as db:
+            fence(db, held)
+            return db.scalar(text("SELECT n FROM counter"))
+
+    with engine.begin() as db:
+        db.execute(text("CREATE TABLE counter AS SELECT 0 AS n"))
+    lock = sync.Lock(client, "a")
+    with ThreadPoolExecutor() as pool, engine.begin() as db:
+        with lock as held:
+            fence(db, held)
+            db.execute(text("UPDATE counter SET n = :n"), {"n": db.scalar(text("SELECT n FROM counter")) + 1})
+        reading = pool.submit(read)
+        until(lock.holder)
+    assert reading.result() == 1
+
+
+@pytest.mark.asyncio
+async def test_async_fence_takes_a_session_or_a_connection(node, namespace, engine, url):
+    async_fence, async_engine = AsyncFence(metadata), create_async_engine(async_url(url), poolclass=NullPool)
+    async with recipes.Client(node.endpoint, namespace=namespace, timeout=SECONDS_MAX) as kv:
+        for transaction in (AsyncSession(async_engine), async_engine.connect()):
+            async with recipes.Lock(kv, "a") as held, transaction, transaction.begin():
+                await async_fence(transaction, held)
+                with pytest.raises(TypeError, match="use AsyncFence"):
+                    fence(transaction, held)
+                with pytest.raises(TypeError, match="use Fence"):
+                    await async_fence(Session(), held)
+            assert tokens(engine) == [held.fencing_token]
+
+
+def test_what_cannot_be_fenced_is_refused(client, engine):
+    for shared in (sync.RWLock(client, "a").read_lock(), sync.Semaphore(client, "b", 2)):
+        with shared as held, engine.begin() as db, pytest.raises(TypeError, match="exclusive lock"):
+            fence(db, held)
+    with sync.Lock(client, "c") as held:
+        autocommit = engine.execution_options(isolation_level="AUTOCOMMIT")
+        with autocommit.connect() as db, pytest.raises(RuntimeError, match="needs a transaction"):
+            fence(db, held)
+        with pytest.raises(MissingTableError, match="create_all"), engine.begin() as db:
+            Fence(MetaData(), table="missing")(db, held)
