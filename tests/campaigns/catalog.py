@@ -513,6 +513,13 @@ EVIDENCE = [
         needs=_DATABASES,
     ),
     Step(
+        "deposits",
+        "A lock loses no update of a SQL row, although its holders freeze",
+        "python -m tests.campaigns.deposits --deposits 2000 --freezes 8 --seed 7",
+        Lane.WAITING,
+        needs=_DATABASES,
+    ),
+    Step(
         "restore",
         "A restore loses no event of an outbox, and leaves no worker stuck",
         "python -m tests.campaigns.restore --restores 20 --seed 7",
