@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
-from recipes.sync import Lock, Service
+from recipes.sync import Lock, RWLock, Service
 from recipes.testing import EmbeddedNode
 from tests.docs.guides.reader import sections
 from tests.docs.pages import CODE, REFERENCE, ROOT
@@ -70,7 +70,7 @@ class Account(Base):
 
 
 def sample(page: Path, section: str) -> str:
-    [(_, code)] = CODE.findall(sections(page)[f"{page.stem}#{section}"])
+    [code] = [code for kind, code in CODE.findall(sections(page)[f"{page.stem}#{section}"]) if kind == "py"]
     return str(code)
 
 
@@ -89,7 +89,8 @@ def test_django_view_commits_while_it_holds_its_lock(endpoint: str) -> None:
     assert output.split() == ["locked", "200", "110"]
 
 
-def test_sqlalchemy_transaction_begins_and_commits_inside_its_lock(endpoint: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("section", ["locks-and-database-transactions", "fence-a-transaction"])
+def test_sqlalchemy_transaction_begins_and_commits_inside_its_lock(endpoint: str, tmp_path: Path, section: str) -> None:
     engine = create_engine(f"sqlite:///{tmp_path / 'bank.db'}", poolclass=NullPool)
     Base.metadata.create_all(engine)
     sessions = sessionmaker(engine)
@@ -101,9 +102,26 @@ def test_sqlalchemy_transaction_begins_and_commits_inside_its_lock(endpoint: str
         lock = Lock(svc.client, "locks/accounts/ada")
         for step in ("after_begin", "after_commit"):
             event.listen(sessions, step, lambda *_: is_locked.append(lock.holder() is not None))
-        names: dict[str, Any] = {"svc": svc, "sessions": sessions, "Account": Account}
-        exec(sample(REFERENCE / "locks.md", "locks-and-database-transactions"), names)
+        names: dict[str, Any] = {"svc": svc, "sessions": sessions, "Account": Account, "Base": Base}
+        exec(sample(REFERENCE / "locks.md", section), names)
+        Base.metadata.create_all(engine)
         names["deposit"]("ada")
     assert is_locked == [True, True]
     with sessionmaker(engine)() as session:
         assert session.get_one(Account, "ada").balance == 110
+
+
+def test_lock_of_all_accounts_excludes_the_lock_of_one_in_both_directions(endpoint: str) -> None:
+    with Service("bank", endpoints=endpoint) as svc:
+        other = RWLock(svc.client, "locks/all-accounts")
+        admitted = []
+
+        def try_both_sides(*_: object) -> None:
+            for side in (other.read_lock(), other.write_lock()):
+                admitted.append(side.try_acquire() is not None and side.release())
+
+        names: dict[str, Any] = {"svc": svc, "change_one": try_both_sides, "change_all": try_both_sides}
+        exec(sample(ROOT / "docs/tutorials/locks.md", "lock-all-accounts-or-one"), names)
+        names["deposit_into"]("ada")
+        names["add_interest"]()
+    assert admitted == [True, False, False, False]
