@@ -207,7 +207,8 @@ class Block(EnclosingBlock):
         self.is_open = False
         _pooled.pop(self, None)
         vars(self._held).pop("_block", None)
-        enclosing_blocks.set(tuple(block for block in enclosing_blocks.get() if block is not self))
+        if self in (blocks := enclosing_blocks.get()):
+            enclosing_blocks.set(tuple(block for block in blocks if block is not self))
 
 
 def current_blocks() -> Sequence[Block]:

@@ -62,7 +62,7 @@ async def sessions(engine) -> AsyncIterator[async_sessionmaker]:
 def svc(endpoint, namespace) -> Iterator[sync.Service]:
     service = sync.Service("bank", endpoints=endpoint, namespace=namespace, ttl=60)
     yield service
-    service.stop()
+    service.client.close()
 
 
 def read(db) -> int:
@@ -431,6 +431,14 @@ async def test_transaction_of_background_work_may_outlive_the_lock(kv, engine, i
     finally:
         may_commit.set()
     await task
+    assert balance(engine) == 1
+
+
+@pytest.mark.asyncio
+async def test_once_does_not_undo_the_work_that_it_has_recorded_as_done(kv, engine):
+    with engine.begin() as db:
+        async with recipes.Once(kv, "bonus"):
+            add_one(db)
     assert balance(engine) == 1
 
 
