@@ -5,10 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import closing
+from functools import cached_property, lru_cache
 from typing import Any
 
 FUNCTIONS_MAX = 10_000
 """Bounds the cached answers for a program that generates the names in its statements."""
+
+CACHED_CHARS_MAX = 4000
+"""A longer statement is not cached. It is usually a bulk insert, whose text does not repeat."""
 
 _NOT_WRITES = frozenset(
     {"select", "with", "values", "explain", "show", "describe", "pragma", "set", "reset", "declare", "fetch", "close"}
@@ -60,17 +64,17 @@ class Statement:
         self.code = _TEXT.sub(lambda found: found[1] or " ", str(sql)).lower()
         self.tables_changed = _unquoted(_CHANGED.findall(self.code))
 
-    @property
+    @cached_property
     def is_write(self) -> bool:
         """Whether it may change a row by itself, and not only through a function."""
         return bool(self.tables_changed) or not _NOT_WRITES.issuperset(_FIRST_WORD.findall(self.code))
 
-    @property
+    @cached_property
     def tables_read(self) -> set[str]:
         """The tables of its ``FROM`` and ``JOIN`` clauses, without their schemas."""
         return _unquoted([name for listed in _FROM.findall(self.code) for name in _LISTED.findall(listed)])
 
-    @property
+    @cached_property
     def locks_rows(self) -> bool:
         """Whether it has a ``FOR UPDATE`` clause."""
         return _LOCKS_ROWS.search(self.code) is not None
@@ -97,6 +101,14 @@ class Statement:
             for name in unknown:
                 answers[name] = _can_write[database, name] = name in writing
         return any(answers.values())
+
+
+_parse_cached = lru_cache(maxsize=512)(Statement)
+
+
+def parse(sql: object) -> Statement:
+    """Return the statement for a text, which an ORM sends many times."""
+    return _parse_cached(sql) if isinstance(sql, str) and len(sql) <= CACHED_CHARS_MAX else Statement(sql)
 
 
 def _unquoted(names: list[str]) -> set[str]:

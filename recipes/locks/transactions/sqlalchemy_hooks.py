@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from recipes.locks.transactions.block import Block, current_blocks
-from recipes.locks.transactions.sql_text import Statement
+from recipes.locks.transactions.sql_text import Statement, parse
 
 COMMIT_AFTER_LOCK = "commit_after_lock"
 """The execution option that lets the transactions of an engine, a connection or a statement outlast a lock."""
@@ -27,6 +28,14 @@ _sessions: WeakKeyDictionary[Any, list[ref[Any]]] = WeakKeyDictionary()
 
 _watched_connections: WeakSet[Any] = WeakSet()
 """The connections that a block has used, and whose commits are therefore checked."""
+
+
+class _Change(NamedTuple):
+    """A changed attribute of an ORM object. The attribute is "" if the object is new or deleted."""
+
+    table: str
+    object_id: int
+    attribute: str
 
 
 @dataclass
@@ -62,6 +71,8 @@ class _Observer:
     def __init__(self, block: Block) -> None:
         self._block = block
         self._read: set[str] = set()
+        self._earlier_changes: dict[_Change, object] = {}
+        """The changes that were already waiting for a flush when the block first read their table."""
         self._latest_uses: WeakKeyDictionary[Any, _Use] = WeakKeyDictionary()
         """By session."""
         self.uses: WeakKeyDictionary[Any, _Use] = WeakKeyDictionary()
@@ -79,10 +90,24 @@ class _Observer:
             use.sessions.add(session)
             self._latest_uses[session] = use
         use.follow_savepoints(statement.code)
+        if use.may_outlast:
+            return
         if statement.tables_changed:
-            use.updated |= statement.tables_changed & self._read
-        elif not use.may_outlast:
-            self._read |= statement.tables_read
+            use.updated |= self._without_earlier_changes(use, statement.tables_changed & self._read)
+        elif tables := statement.tables_read - self._read:
+            self._read |= tables
+            self._earlier_changes |= _unflushed(use.sessions, tables)
+
+    def _without_earlier_changes(self, use: _Use, tables: set[str]) -> set[str]:
+        """Leave out the tables for which a flush is only sending changes from before the block's read."""
+        if not self._earlier_changes:
+            return tables
+        flushing = _unflushed(use.sessions, tables)
+        return tables.difference(change.table for change in flushing) | self._tables_of_own(flushing)
+
+    def _tables_of_own(self, changes: dict[_Change, object]) -> set[str]:
+        earlier = self._earlier_changes
+        return {change.table for change, value in changes.items() if earlier.get(change, ...) is not value}
 
     def end_session_transaction(self, session: Any) -> None:
         # A session is unknown if it had begun before the listeners were added. Any connection may then be its own.
@@ -101,7 +126,7 @@ class _Observer:
             if self._must_commit(use):
                 return _remedy(min(tables))
         for session, use in list(self._latest_uses.items()):
-            if self._must_commit(use) and (unflushed := self._read & _unflushed_tables(session)):
+            if self._must_commit(use) and (unflushed := self._tables_of_own(_unflushed([session], self._read))):
                 return _remedy(min(unflushed))
         return None
 
@@ -158,7 +183,7 @@ def _before_statement(_cursor: object, sql: str, *arguments: Any) -> None:
 
         event.listen(connection, "commit", _before_commit)
         _watched_connections.add(connection)
-    statement = Statement(sql)
+    statement = parse(sql)
     # The database itself makes the next holder wait for the rows of a query with FOR UPDATE.
     may_outlast = statement.locks_rows or bool(context.execution_options.get(COMMIT_AFTER_LOCK))
     database = connection.dialect.name, connection.engine.url, connection.connection.cursor
@@ -224,12 +249,22 @@ def _is_bound_to_engine(session: Any) -> bool:
     return isinstance(session.bind, Engine)
 
 
-def _unflushed_tables(session: Any) -> set[str]:
-    """Return the tables that a session's next flush will change."""
-    from sqlalchemy.orm import object_mapper
+def _unflushed(sessions: Iterable[Any], tables: set[str]) -> dict[_Change, object]:
+    """Return the changes to some tables that the sessions' next flushes will send, each with its new value."""
+    from sqlalchemy import inspect
 
-    objects = (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))
-    return {table.name.lower() for mapper in set(map(object_mapper, objects)) for table in mapper.tables}
+    changes: dict[_Change, object] = {}
+    for session in sessions:
+        dirty = session.dirty
+        objects = [*session.new, *session.deleted, *dirty]
+        # A session can hold thousands of objects, so look at their classes first.
+        for kind in set(map(type, objects)):
+            for table in tables.intersection(table.name.lower() for table in inspect(kind).tables):
+                for one in (one for one in objects if type(one) is kind):
+                    state = inspect(one)
+                    names = [each.key for each in state.attrs if each.history.has_changes()] if one in dirty else [""]
+                    changes |= {_Change(table, id(one), name): state.dict.get(name) for name in names}
+    return changes
 
 
 def _commits_each_statement(connection: Any) -> bool:

@@ -6,7 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 
 import pytest
 import pytest_asyncio
@@ -36,6 +36,7 @@ class Account(Base):
 
     name: Mapped[str] = mapped_column(primary_key=True)
     balance: Mapped[int]
+    seen: Mapped[str | None]
 
 
 @pytest.fixture
@@ -46,7 +47,7 @@ def engine(tmp_path) -> Engine:
     event.listen(engine, "savepoint", lambda db, _: db.connection.in_transaction or db.connection.execute("BEGIN"))
     Base.metadata.create_all(engine)
     with engine.begin() as db:
-        db.execute(text("INSERT INTO account VALUES ('ada', 0)"))
+        db.execute(text("INSERT INTO account VALUES ('ada', 0, NULL)"))
         db.execute(text("CREATE TABLE log (line text)"))
     return engine
 
@@ -349,6 +350,22 @@ def test_transaction_with_nothing_to_protect_may_outlive_the_lock(svc, engine, u
     with Session(engine) as session, svc.lock(NAME) as held:
         HARMLESS[use](session)
     assert held.lost.is_set()
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize("own_change", [{}, {"balance": 5}, {"seen": "later"}])
+def test_block_answers_only_for_changes_after_its_read(svc, engine, is_flushed, own_change):
+    expected = pytest.raises(RuntimeError, match="ended before") if own_change else nullcontext()
+    with Session(engine, autoflush=False) as session:
+        account = session.get_one(Account, "ada")
+        account.seen = "now"
+        session.add(Account(name="bob", balance=0))
+        with expected, svc.lock(NAME):
+            read(session)
+            for name, value in own_change.items():
+                setattr(account, name, value)
+            if is_flushed:
+                session.flush()
 
 
 @pytest.mark.parametrize("options", [{"commit_after_lock": True}, {"isolation_level": "AUTOCOMMIT"}])
