@@ -72,7 +72,7 @@ class _Observer:
         self._block = block
         self._read: set[str] = set()
         self._earlier_changes: dict[_Change, object] = {}
-        """The changes that were already waiting for a flush when the block first read their table."""
+        """The changes that were unflushed when the block first read their table, or used their session."""
         self._latest_uses: WeakKeyDictionary[Any, _Use] = WeakKeyDictionary()
         """By session."""
         self.uses: WeakKeyDictionary[Any, _Use] = WeakKeyDictionary()
@@ -87,6 +87,8 @@ class _Observer:
         use.worker = worker
         use.may_outlast |= may_outlast
         for session in filter(None, (reference() for reference in _sessions.get(connection, ()))):
+            if self._read and session not in self._latest_uses:
+                self._earlier_changes |= _unflushed([session], self._read)
             use.sessions.add(session)
             self._latest_uses[session] = use
         use.follow_savepoints(statement.code)

@@ -368,6 +368,14 @@ def test_block_answers_only_for_changes_after_its_read(svc, engine, is_flushed, 
                 session.flush()
 
 
+def test_block_does_not_answer_for_what_its_query_flushes(svc, engine):
+    with Session(engine) as session:
+        session.get_one(Account, "ada").seen = "now"
+        with svc.lock(NAME):
+            balance(engine)
+            assert session.scalar(select(Account.seen)) == "now"
+
+
 @pytest.mark.parametrize("options", [{"commit_after_lock": True}, {"isolation_level": "AUTOCOMMIT"}])
 def test_engine_can_allow_an_update_without_a_commit_in_the_lock(svc, engine, options):
     with engine.execution_options(**options).begin() as db, svc.lock(NAME):
