@@ -261,7 +261,8 @@ def _unflushed(sessions: Iterable[Any], tables: set[str]) -> dict[_Change, objec
         objects = [*session.new, *session.deleted, *dirty]
         # A session can hold thousands of objects, so look at their classes first.
         for kind in set(map(type, objects)):
-            for table in tables.intersection(table.name.lower() for table in inspect(kind).tables):
+            mapper: Any = inspect(kind)
+            for table in tables & {mapped.name.lower() for mapped in mapper.tables}:
                 for one in (one for one in objects if type(one) is kind):
                     state = inspect(one)
                     names = [each.key for each in state.attrs if each.history.has_changes()] if one in dirty else [""]
