@@ -55,6 +55,7 @@ http {{
             proxy_set_header Upgrade $http_upgrade;
             proxy_set_header Connection $http_connection;
             proxy_set_header Host $http_host;
+            proxy_set_header X-Forwarded-Proto $scheme;
             proxy_buffering off;
             proxy_read_timeout 1h;
         }}
@@ -68,6 +69,7 @@ global
 listen clients
     mode http
     option abortonclose
+    http-request set-header X-Forwarded-Proto https if {{ ssl_fc }}
     timeout connect 30s
     timeout client 1h
     timeout server 1h
