@@ -35,6 +35,8 @@ SETTINGS_MAX_CONCURRENT_STREAMS = 3
 SETTINGS_INITIAL_WINDOW_SIZE = 4
 SETTINGS_MAX_FRAME_SIZE = 5
 SETTINGS_MAX_HEADER_LIST_SIZE = 6
+SETTINGS_KVSERVER = 0xF6B7
+"""Tells a client that its peer is the server itself. A proxy ignores an unknown setting, and does not forward it."""
 
 WINDOW_MAX = 0x7FFFFFFF
 STREAM_ID_MAX = 0x7FFFFFFF

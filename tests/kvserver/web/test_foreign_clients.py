@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from http.client import HTTPSConnection
 from pathlib import Path
 from queue import SimpleQueue
@@ -16,8 +17,10 @@ import pytest
 
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.rpc_pb2 import PutRequest, PutResponse
+from kvserver.wire.client import GrpcConnection
 from kvserver.wire.messages import frame_message
 from tests.kvserver.web.proxies import PROXIES, Proxy, SecureNode, check_through, installed, secure_node
+from tests.kvserver.web.test_websocket import HANDSHAKE
 from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -108,3 +111,31 @@ def test_lease_survives_a_burst_of_large_puts_on_its_connection_through_haproxy(
             assert [future.exception() for future in puts] == [None] * 60
         finally:
             renewals.put(None)
+
+
+@pytest.mark.parametrize("name", PROXIES)
+def test_client_probes_its_watches_only_behind_a_proxy(name: str, node: SecureNode) -> None:
+    need(name)
+
+    async def is_direct(port: int) -> bool:
+        context = node.authority.context()
+        context.set_alpn_protocols(["h2"])
+        connection = await GrpcConnection.connect("127.0.0.1", port, ssl=context, timeout_seconds=60)
+        await connection.close()
+        return connection.is_direct
+
+    with Proxy(name, node) as proxy:
+        assert [asyncio.run(is_direct(port)) for port in (node.process.port, proxy.port)] == [True, False]
+
+
+@pytest.mark.parametrize("name", [*PROXIES, None])
+def test_https_page_opens_a_websocket_over_tls(name: str | None, node: SecureNode) -> None:
+    if name is not None:
+        need(name)
+    headers = HANDSHAKE | {"Host": "store.test", "Origin": "https://store.test", "User-Agent": "Mozilla/5.0"}
+    with (
+        nullcontext(node.process) if name is None else Proxy(name, node) as front,
+        closing(HTTPSConnection("127.0.0.1", front.port, context=node.authority.context())) as connection,
+    ):
+        connection.request("GET", "/v3/watch", headers=headers)
+        assert connection.getresponse().status == 101

@@ -64,6 +64,7 @@ class Stream:
 
     def __init__(self, connection: object) -> None:
         self.machine = connection
+        self.received_bytes = 0
         self.opened_at = elapsed()
         self.sent: list[bytes] = []
         self.sent_at: list[float] = []
@@ -88,6 +89,7 @@ class Stream:
 
     async def respond(self, response: Message | None) -> None:
         """Deliver a response, or the end of the stream."""
+        self.received_bytes += 1
         self._responses.put_nowait(None if response is None else response.SerializeToString())
         await settle()
 
@@ -100,7 +102,7 @@ def scripted_channel() -> Mock:
     """Return a channel that appends each new stream to its ``streams``, unless ``refusals`` has an error to raise."""
     channel = Mock(spec=Channel, streams=[], refusals=[], is_unreachable=False, closed=False)
     channel.config = ChannelConfig.parse(f"127.0.0.1:{refusing_port()}")
-    channel.open_connection = SimpleNamespace(silent_seconds=3.0)
+    channel.open_connection = SimpleNamespace(silent_seconds=3.0, is_direct=True)
     channel.stream_failed.return_value = False
     channel.invalidate_token.return_value = False
 

@@ -1,0 +1,79 @@
+"""Notices that the member behind an HTTP/2 proxy has stopped serving a watch stream.
+
+Such a proxy answers pings itself, and chooses a member for each stream. So only a request on the stream shows whether
+its member is alive. kvserver identifies itself in its connection preface, which no proxy forwards, and a stream that
+goes directly to it is never probed.
+
+A quiet stream gets a progress request, which costs least and needs no token. etcd ignores that while nothing has been
+written since a watch began, so a second request creates a watch. If neither is answered, the stream is *silent*, and
+views report their staleness. As with a silent connection (:mod:`recipes.client.transport.silence`), it is replaced only
+once a new stream answers. A stalled server, or one that is slow to create a watch, therefore keeps its streams.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from kvserver.errors import Code
+from kvserver.proto import rpc_pb2
+from kvserver.wire.client import ClientStream, GrpcError
+from recipes.client.transport.silence import find_replacement
+
+CHECK_SECONDS = 2
+"""Waits are counted in checks and not by the clock, so that a blocked event loop does not count against the member."""
+
+QUIET_SECONDS = 10
+"""How long a stream may be quiet before it is probed."""
+
+PROGRESS_SECONDS = 2
+CREATE_SECONDS = 4
+"""How long the two requests wait for a response."""
+
+SILENT_SECONDS = QUIET_SECONDS + PROGRESS_SECONDS + CREATE_SECONDS
+
+REPLACEMENT_SECONDS_MAX = 32
+"""Each new stream waits twice as long for its response as the previous one, up to this limit."""
+
+
+async def receives_within(stream: ClientStream, seconds: int) -> bool:
+    """Return whether a stream receives anything. A part of a response counts, because the link may be slow."""
+    received_bytes = stream.received_bytes
+    for _ in range(seconds // CHECK_SECONDS):
+        await asyncio.sleep(CHECK_SECONDS)
+        if stream.received_bytes > received_bytes:
+            return True
+    return False
+
+
+async def find_answering_stream(
+    activity: asyncio.Event, open_stream: Callable[[], Awaitable[ClientStream]], create: rpc_pb2.WatchRequest
+) -> ClientStream | None:
+    """Return a new stream that has answered a create request, or None once the old one shows ``activity``."""
+    seconds = CREATE_SECONDS
+
+    async def attempt() -> ClientStream:
+        nonlocal seconds
+        stream = await open_stream()
+        try:
+            async with asyncio.timeout(seconds):
+                await _create_and_cancel(stream, create)
+        except TimeoutError:
+            stream.cancel()
+            seconds = min(2 * seconds, REPLACEMENT_SECONDS_MAX)
+            raise GrpcError(Code.UNAVAILABLE, "a new stream is silent too") from None
+        except BaseException:
+            stream.cancel()
+            raise
+        return stream
+
+    return await find_replacement(activity, attempt, lambda unused: unused.cancel(), "watch stream")
+
+
+async def _create_and_cancel(stream: ClientStream, create: rpc_pb2.WatchRequest) -> None:
+    stream.send(create.SerializeToString())
+    message = await stream.recv()
+    if message is None:
+        raise GrpcError(Code.UNAVAILABLE, "the server ended the watch stream")
+    cancel = rpc_pb2.WatchCancelRequest(watch_id=rpc_pb2.WatchResponse.FromString(message).watch_id)
+    stream.send(rpc_pb2.WatchRequest(cancel_request=cancel).SerializeToString())
