@@ -7,7 +7,7 @@ from dataclasses import replace
 from tests.campaigns.trust.step import EVERYTHING, PRODUCT, SERVER, ByHand, Lane, Step
 
 _DATABASES = ("postgres", "mariadbd", "mariadb")
-_NETWORK = ("root", "unshare", "nsenter", "ip", "nft", "vde_switch", "wirefilter", "haproxy")
+_NETWORK = ("root", "unshare", "nsenter", "ip", "nft", "vde_switch", "wirefilter", "haproxy", "nginx")
 _BROWSER = ("chromium", "chromedriver")
 _OTHER_CLIENTS = ("go", "curl", "h2load", "wrk", "node", "npm", "php", "dig")
 _DAEMONS = ("systemctl", "systemd-resolved", "nginx", "pgbouncer", "dnsmasq", "prometheus", "promtool")

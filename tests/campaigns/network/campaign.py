@@ -94,8 +94,8 @@ class Campaign:
         routes = {host.name: fault.route if host is routed else Route.DIRECT for host in self._hosts}
         with ExitStack() as stack:
             stack.enter_context(trial.operator(target.peers[0]))
-            if fault.route is Route.HAPROXY:
-                balancer = Balancer(self._balancer_host, target, self._directory / fault.name)
+            if fault.route is Route.HAPROXY or fault.route.ends_http2:
+                balancer = Balancer(fault.route, self._balancer_host, target, self._directory / fault.name)
                 stack.enter_context(balancer.running())
                 self._start_applications(stack, trial, target, routes)
                 balancer.use_all_members()
@@ -131,7 +131,10 @@ class Campaign:
         }
         with firewall(*self._one_member_each(routes)):
             for host in self._hosts:
-                environment = self._members[0].admin_env() | {"ETCDCTL_ENDPOINTS": endpoints[routes[host.name]]}
+                if routes[host.name].ends_http2:
+                    environment = {"ETCDCTL_ENDPOINTS": f"http://{self._balancer_host.host}:{PORT}"}
+                else:
+                    environment = self._members[0].admin_env() | {"ETCDCTL_ENDPOINTS": endpoints[routes[host.name]]}
                 stack.enter_context(trial.application(host, environment))
             trial.wait_until_all_work()
 

@@ -41,8 +41,15 @@ class Route(Enum):
 
     DIRECT = "knows every member"
     HAPROXY = "is behind haproxy"
+    HAPROXY_HTTP2 = "is behind haproxy in HTTP/2 mode"
+    NGINX = "is behind nginx"
     SINGLE = "knows only one healthy member"
     STRANDED = "knows only that member"
+
+    @property
+    def ends_http2(self) -> bool:
+        """Whether a proxy answers the application's pings."""
+        return self in (Route.HAPROXY_HTTP2, Route.NGINX)
 
 
 @dataclass(frozen=True)
@@ -135,12 +142,16 @@ def _with_route(route: Route, *names: str) -> Iterator[Fault]:
     faults = {fault.name: fault for fault in _DIRECT_FAULTS}
     for name in names:
         description = f"{faults[name].description}, and a client {route.value}"
-        yield replace(faults[name], name=f"{route.name.lower()}-{name}", description=description, route=route)
+        yield replace(
+            faults[name], name=f"{route.name.lower().replace('_', '-')}-{name}", description=description, route=route
+        )
 
 
 FAULTS = [
     *_DIRECT_FAULTS,
     *_with_route(Route.HAPROXY, "leader", "follower", "follower-in", "disk"),
+    *_with_route(Route.HAPROXY_HTTP2, "follower"),
+    *_with_route(Route.NGINX, "follower"),
     *_with_route(Route.SINGLE, "leader", "leader-out", "nat"),
     *_with_route(Route.STRANDED, "follower", "follower-in"),
 ]

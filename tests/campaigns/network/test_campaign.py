@@ -62,4 +62,5 @@ def test_limits_apply_only_while_every_application_can_reach_a_healthy_member() 
     outcome = Outcome(dict.fromkeys(LIMITS, 5.0), ["a failed call"], [])
     for fault in FAULTS:
         is_exempt = fault.affects == "all" or fault.route is Route.STRANDED
-        assert len(missed_limits(fault, outcome)) == (0 if is_exempt else 3)
+        assert len(missed_limits(fault, outcome)) == (0 if is_exempt or fault.route.ends_http2 else 3)
+        assert len(missed_limits(fault, Outcome(dict.fromkeys(LIMITS, 30.0), [], []))) == (0 if is_exempt else 6)

@@ -6,7 +6,6 @@ Nothing here has a route to the outside. The packets of this process are not for
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
@@ -15,6 +14,7 @@ from pathlib import Path
 
 from tests.kvserver.cluster.machines import JoiningProcess
 from tests.kvserver.cluster.namespaces import ip
+from tests.kvserver.web.proxies import installed
 from tests.support.waiting import until
 
 ISOLATE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
@@ -28,6 +28,7 @@ PROGRAMS = {
     "vde_switch": "vde-switch",
     "wirefilter": "vde-wirefilter",
     "haproxy": "haproxy",
+    "nginx": "nginx",
 }
 
 DELAY = "5+1"
@@ -41,7 +42,7 @@ def missing_requirement() -> str | None:
     """Return why the campaign cannot run on this machine, or None if it can."""
     if sys.platform != "linux" or os.geteuid() != 0:
         return "it needs root on Linux"
-    if packages := sorted({package for program, package in PROGRAMS.items() if shutil.which(program) is None}):
+    if packages := sorted({package for program, package in PROGRAMS.items() if installed(program) is None}):
         return f"it needs the Debian packages {', '.join(packages)}"
     probe = "ip tuntap add probe mode tap && nft 'add table ip t; add chain ip t c; add rule ip t c ct mark 1'"
     result = subprocess.run([*ISOLATE, "sh", "-c", probe], capture_output=True, text=True, check=False)
