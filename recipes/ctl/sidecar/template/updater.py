@@ -20,7 +20,7 @@ from recipes.ctl.sidecar.serving import on_hangup, when_reachable
 from recipes.ctl.sidecar.template.installing import InstallError, content_of, install
 from recipes.ctl.sidecar.template.rendering import FileRenderer, RenderError
 from recipes.ctl.sidecar.template.targets import TargetFile, groups_of
-from recipes.ctl.sidecar.view import Selection, StableView
+from recipes.ctl.sidecar.view import Selection, StableView, Values
 from recipes.errors import ClientError, DeadlineExceededError
 
 URGENT_SECONDS = 0.2
@@ -74,7 +74,7 @@ class FileUpdater:
         self._groups = groups_of(targets)
         self._changes = Debouncer(self._flags.seconds("wait"), self._flags.seconds("max-wait"))
         self._view = StableView(client, lambda _, is_late: self._changes.note(is_urgent=is_late))
-        self._read_in_round: dict[Selection, Mapping[str, bytes]] = {}
+        self._read_in_round: dict[Selection, Values] = {}
         self._resolver = HostResolver(self._changes.note)
         self._hosts_in_round: set[str] = set()
         self._lookup_seconds = FIRST_LOOKUP_SECONDS
@@ -161,7 +161,7 @@ class FileUpdater:
 
     # The methods below run on the worker thread.
 
-    def _read(self, selection: Selection) -> Mapping[str, bytes]:
+    def _read(self, selection: Selection) -> Values:
         if selection not in self._read_in_round:
             reading = asyncio.run_coroutine_threadsafe(self._view.read(selection), self._loop)
             try:

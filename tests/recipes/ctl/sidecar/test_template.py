@@ -403,7 +403,7 @@ def test_template_command_rerenders_its_file_on_key_changes_in_a_real_etcd_until
     ):
         systemd = daemons.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
         systemd.bind(f"\0{name}")
-        kv.txn(then=[Put("list/a", ""), Put("which", "x"), Put("y", "2")])
+        kv.txn(then=[Put("list/a", "", kv.grant_lease(600)), Put("which", "x"), Put("y", "2")])
         commands = ["--check=! grep bad out", "--reload=if grep last out; then kill $PPID; fi; cp out loaded"]
         process = daemons.start("kvctl", "template", "in.j2:out", "--wait=10ms", *commands, NOTIFY_SOCKET=f"@{name}")
         until(lambda: "there is no key 'x'" in daemons.log())
@@ -416,6 +416,8 @@ def test_template_command_rerenders_its_file_on_key_changes_in_a_real_etcd_until
         until(lambda: "exit code 1" in daemons.log() and (tmp_path / "out").read_text() == "a 2")
         kv.txn(then=[Put("list/b", ""), Put("y", "3")])
         until(lambda: loaded.read_text() == "b 3")
+        kv.delete("list/b")
+        until(lambda: loaded.read_text() == " 3")
 
         source.write_text("{{ key('y') }}")
         process.send_signal(signal.SIGHUP)
