@@ -163,7 +163,8 @@ async def test_subscriber_gets_one_gap_for_each_restore_of_one_backup_and_no_mes
             assert (await subscriber.next(SECONDS_MAX)).text == text
 
 
-async def test_move_by_snapshot_is_no_gap_for_a_running_subscriber(site: Site) -> None:
+async def test_running_subscriber_gets_one_gap_which_resuming_does_not_repeat(site: Site) -> None:
+    """It cannot tell this move by snapshot from a restore that has erased messages which never reached it."""
     async with site.client() as kv, AsyncExitStack() as stack:
         topics = {name: Topic(kv, name) for name in ("read", "trimmed", "quiet")}
         subscribers = {name: await stack.enter_async_context(topic.subscribe()) for name, topic in topics.items()}
@@ -174,8 +175,12 @@ async def test_move_by_snapshot_is_no_gap_for_a_running_subscriber(site: Site) -
         await site.back_up()
         await site.restore()
         for name, topic in topics.items():
+            assert isinstance(await subscribers[name].next(SECONDS_MAX), Resync)
+            saved = subscribers[name].offset
             await topic.publish("after")
             assert (await subscribers[name].next(SECONDS_MAX)).text == "after"
+            async with topic.subscribe(after=saved) as resumed:
+                assert (await resumed.next(SECONDS_MAX)).text == "after"
 
 
 async def test_broadcast_gets_a_gap_for_a_message_that_was_erased_before_it_arrived(site: Site) -> None:
