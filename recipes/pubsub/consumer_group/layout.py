@@ -113,9 +113,21 @@ async def existing_layout(client: Client, keys: TopicKeys, group: str) -> Layout
     return layout
 
 
+AFTER = "after "
+"""Precedes the offset in a ``begin`` key whose group starts before the key's own revision."""
+
+
 def start_offset(begin: KeyValue) -> int:
     """Return the offset after which a group starts, given its ``begin`` key."""
-    return 0 if begin.value == b"oldest" else begin.create_revision
+    return parse_start(begin.value, begin.create_revision)
+
+
+def parse_start(value: bytes, create_revision: int) -> int:
+    """Like :func:`start_offset`, given the key's value and revision."""
+    offset = value.removeprefix(AFTER.encode())
+    if offset != value and offset.isdigit():
+        return int(offset)
+    return 0 if value == b"oldest" else create_revision
 
 
 def progress_by_shard(begin: KeyValue, items: Iterable[KeyValue], count: KeyValue | None) -> list[ShardProgress]:
