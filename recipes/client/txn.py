@@ -186,7 +186,7 @@ class Put:
 
     Attributes:
         key: The key.
-        value: A str or bytes; or a dict, list, dataclass or pydantic model, which is stored as JSON.
+        value: A str or bytes; or a dict, list, dataclass or pydantic model, which is serialized as JSON immediately.
         lease: A lease ID or session to attach the key to. Without one, the key does not expire.
         previous: Also return the previous key-value.
     """
@@ -195,6 +195,11 @@ class Put:
     value: Storable
     lease: LeaseLike | None = None
     previous: bool = False
+
+    def __post_init__(self) -> None:
+        # Serialize the value now, because the caller may reuse its dict for the next operation.
+        if type(self.value) not in (bytes, str):
+            object.__setattr__(self, "value", to_value(self.value))
 
     def message(self, namespace: bytes) -> rpc_pb2.PutRequest:
         """Return the protobuf request."""

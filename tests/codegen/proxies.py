@@ -51,8 +51,6 @@ WAITING = frozenset({"leave"})
 
 SERIALIZERS = {
     "Storable": ("recipes._runtime.serialization", "to_value"),
-    "Sequence[Storable]": ("recipes.sync.serializing", "serialized_values"),
-    "Sequence[Operation]": ("recipes.sync.serializing", "serialized_operations"),
 }
 """By annotation, the function that serializes an argument on the calling thread."""
 

@@ -1,0 +1,52 @@
+"""Copies a document or a model when a write is called, so that the caller's later changes do not reach the store.
+
+It cannot be serialized yet, because that depends on the stored document and runs the model's validators. ``deepcopy``
+does not fit either: a model's private attributes may hold a connection pool, and secrets are recognized by identity.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import OrderedDict, defaultdict
+from copy import copy
+from typing import Any
+
+from pydantic import BaseModel
+
+
+def copy_input(value: Any) -> Any:
+    """Return a copy of the containers and models in a value. All other objects are shared with the original."""
+    try:
+        return _copied(value)
+    except RecursionError:
+        # The value contains itself, or is nested too deeply. The write reports that in its own words.
+        return value
+
+
+def _copied(value: Any) -> Any:
+    kind = type(value)
+    if kind in (list, tuple):
+        return kind([_copied(item) for item in value])
+    if kind in (set, bytearray):
+        return copy(value)
+    if kind in (dict, OrderedDict, defaultdict):
+        result = copy(value)
+        _copy_values(result)
+        return result
+    if isinstance(value, BaseModel):
+        result = copy(value)
+        _copy_values(vars(result))
+        _copy_values(result.__pydantic_extra__ or {})
+        return result
+    if dataclasses.is_dataclass(kind):
+        result = copy(value)
+        for field in dataclasses.fields(result):
+            if hasattr(result, field.name):
+                object.__setattr__(result, field.name, _copied(getattr(result, field.name)))
+        return result
+    return value
+
+
+def _copy_values(entries: dict[Any, Any]) -> None:
+    for name, value in entries.items():
+        entries[name] = _copied(value)
