@@ -14,11 +14,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from kvserver.wire.client import ClientStream, GrpcError
+from kvserver.wire.errors import GrpcError
 from recipes.client.transport.silence import find_replacement
+
+if TYPE_CHECKING:
+    from kvserver.wire.client import ClientStream
 
 CHECK_SECONDS = 2
 """Waits are counted in checks and not by the clock, so that a blocked event loop does not count against the member."""

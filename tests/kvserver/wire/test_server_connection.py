@@ -42,7 +42,7 @@ def test_server_preface_announces_its_limits_and_client_settings_are_acknowledge
     first = server.out()
     assert [item.kind for item in first] == [SETTINGS, WINDOW]
     values = dict(unpack(">HI", first[0].payload[at : at + 6]) for at in range(0, len(first[0].payload), 6))
-    assert values == {4: 1024 * 1024, 6: 65536}
+    assert values == {4: 1024 * 1024, 6: 65536, 0xF6B7: 1}
     assert [(item.kind, item.flags) for item in server.feed(PREFACE + settings())] == [(SETTINGS, 1)]
     assert server.machine.greeted
 
