@@ -52,11 +52,6 @@ class FormerNames:
         self._prefix = prefix
         self._is_declared = is_declared
 
-    @property
-    def key_prefixes(self) -> tuple[str, str]:
-        """The keys that it reads."""
-        return LAST_RUN + self._prefix, RUNS + self._prefix
-
     async def find_run(self, job: str, time: str, *, owner_suffix: str, must_succeed: bool) -> FormerRun | None:
         """Return the run that was made for a job's scheduled time under another name, if there is one.
 

@@ -47,5 +47,5 @@ def test_every_exempt_command_exists() -> None:
 @pytest.mark.parametrize(("name", "text"), [("DIAL_TIMEOUT", "30"), ("INSECURE_TRANSPORT", "no")])
 def test_invalid_variable_is_refused_unless_it_is_etcdctls(store: Store, name: str, text: str) -> None:
     result = store.kvctl("del cache/a", **{f"KVCTL_{name}": text})
-    assert (result.code, f"KVCTL_{name} is invalid" in result.output, store.keys()) == (1, True, KEYS)
+    assert (result.code, f"KVCTL_{name} has an invalid" in result.output, store.keys()) == (1, True, KEYS)
     assert store.kvctl("del cache/a", **{f"ETCDCTL_{name}": text}) == (0, "1\n")

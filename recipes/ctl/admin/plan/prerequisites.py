@@ -84,7 +84,13 @@ async def check_permissions(
     role = roles[0] if len(roles) == 1 else "ROLE"
     remedy = "Run this as root:" if len(roles) == 1 else "Run this as root, with a role of the user in place of ROLE:"
     command = kvctl_command("role grant-service", role, target, namespace="")
-    if all(grant.permission.key.endswith(HISTORY.encode()) for grant in missing):
+    # An older role may not read the runs of cron jobs that the service no longer has. That must not stop a deploy.
+    essential = [grant for grant in missing if not grant.reasons[0].startswith("cron-history")]
+    if not essential:
+        reason = "this user may not read it, so rolling back the rename of a cron job may repeat a run"
+        plan.skip("the history of the cron jobs", f"{reason}. {remedy} {command}")
+        return
+    if all(grant.permission.key.endswith(HISTORY.encode()) for grant in essential):
         # An older role may lack only the grant for the settings' history. Its service still works, so this must not
         # stop a deploy.
         reason = "this user may not read it, so a process that rejects the settings may miss the last good version"
