@@ -28,6 +28,7 @@ from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.errors import ClientError, ConfigInvalidError
 from recipes.integrations.sqlalchemy import Inbox
 from recipes.jobs.queue.cancel import cancel_job
+from recipes.service.internals import recipe_uses
 from recipes.service.recipe_use import RecipeUse
 from tests.recipes.ctl.console.form_client import FormClient
 from tests.recipes.ctl.inventory.certificate_cluster import Account, CertificateCluster
@@ -168,6 +169,26 @@ async def test_strict_plan_accepts_a_role_without_the_history_but_not_without_th
     await secured.root.kvctl("role", "revoke-permission", shop.name, secured.namespace + SETTINGS)
     (finding,) = (await plan(shop, code=7))["findings"]
     assert (finding["kind"], finding["subject"]) == ("permission_missing", f"user {shop.name!r}")
+
+
+async def test_strict_plan_accepts_a_role_without_the_history_of_other_cron_jobs(secured):
+    global planned
+    shop = await secured.add_user("shop")
+    planned = Service("shop", namespace=shop.namespace)
+
+    @planned.cron("0 3 * * *")
+    async def bill() -> None: ...
+
+    async def is_history_unchecked() -> bool:
+        found = json.loads(await shop.kvctl("plan", "--strict", f"{__name__}:planned", "-w", "json", code=0))
+        return "the history of the cron jobs" in unchecked(found)
+
+    await secured.grant(shop, [RecipeUse("cron", "shop.bill"), RecipeUse("service", "shop")])
+    assert await is_history_unchecked()
+    await secured.grant(shop, recipe_uses(planned))
+    assert not await is_history_unchecked()
+    async with shop.client() as kv:
+        assert [len(await kv.range(root + "shop.", prefix=True)) for root in ("fires/", "fires.last/")] == [0, 0]
 
 
 async def test_strict_plan_passes_with_the_certificate_of_a_pipeline_that_has_no_role_of_the_service(secured):
