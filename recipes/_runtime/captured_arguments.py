@@ -7,7 +7,7 @@ collects several calls for ``asyncio.gather`` may have put the next value into t
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
 from functools import wraps
 from typing import Any, NoReturn, TypeVar, cast
 
@@ -60,7 +60,9 @@ def each(serialize: Callable[[Any], bytes]) -> Callable[[Any], object]:
     """Return a function that serializes a batch. Anything but a collection is left for the method to reject."""
 
     def serialize_batch(values: Any) -> object:
-        if type(values) is list or (isinstance(values, Iterable) and not isinstance(values, str | bytes | Mapping)):
+        if type(values) is list or (
+            isinstance(values, Collection | Iterator) and not isinstance(values, str | bytes | Mapping)
+        ):
             return [serialize(value) for value in values]
         return values
 

@@ -9,10 +9,13 @@ from __future__ import annotations
 SIDECARS = frozenset(
     {
         *("run", "serve", "register", "env", "template", "dns", "lock", "elect", "console", "metrics"),
-        *("once run", "cron run", "queue work", "topics consume", "lease keep-alive"),
+        *("cron run", "queue work", "topics consume", "lease keep-alive"),
     }
 )
-"""These run unattended, and must start in every environment in which a service does."""
+"""These run unattended, and must start in every environment in which a service does.
+
+``once run`` is not among them, because its marker in the wrong cluster would suppress that cluster's own run.
+"""
 
 READERS = frozenset(
     {

@@ -7,12 +7,16 @@ made under another name if all of this holds for another job of the service:
 - Its latest run is for that time, and for the same schedule.
 - It did not run beside this job at this job's latest time, as the job of another program with the same service name
   would have.
+
+If more jobs lack the run than there are such runs, one of them was dropped and not renamed, so they all catch up.
+A job that was replaced by an unrelated one still looks renamed. Not running is the lesser harm, and is logged.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from weakref import WeakKeyDictionary
 
 from kvserver.errors import Code
 from recipes._runtime.loggers import get_logger
@@ -23,6 +27,9 @@ from recipes.jobs.cron.keys import LAST_RUN, RUNS
 from recipes.jobs.cron.missed_runs import MISSED
 
 logger = get_logger(__name__)
+
+_returning: WeakKeyDictionary[Client, dict[tuple[str, str], tuple[str, int]]] = WeakKeyDictionary()
+"""By service and schedule: the latest time that seemed to be missed, and by how many jobs. Those jobs share it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,13 +51,13 @@ class FormerNames:
     Args:
         client: The client.
         prefix: What the default names of the service's jobs start with.
-        is_declared: Returns whether this process declares a job.
+        declared: Returns the jobs that this process declares, and whether each has the same schedule as this one.
     """
 
-    def __init__(self, client: Client, prefix: str, is_declared: Callable[[str], bool]) -> None:
+    def __init__(self, client: Client, prefix: str, declared: Callable[[], Mapping[str, bool]]) -> None:
         self._client = client
         self._prefix = prefix
-        self._is_declared = is_declared
+        self._declared = declared
 
     async def find_run(self, job: str, time: str, *, owner_suffix: str, must_succeed: bool) -> FormerRun | None:
         """Return the run that was made for a job's scheduled time under another name, if there is one.
@@ -61,24 +68,33 @@ class FormerNames:
         """
         try:
             latest = await self._client.range(LAST_RUN + self._prefix, prefix=True)
-            times = {item.key.removeprefix(LAST_RUN): item.text for item in latest}
-            for other in filter(self._is_former_name, times):
-                if times[other] != time:
-                    continue
+            have_run = [item.key.removeprefix(LAST_RUN) for item in latest if item.text == time]
+            returning = self._count_returning(job, time, owner_suffix, have_run)
+            runs = []
+            for other in filter(self._is_former_name, have_run):
                 owner, state = await self._read_run(other, time)
-                if not owner.endswith(owner_suffix) or (must_succeed and state != ENDED):
-                    continue
-                if not await self._ran_beside(job, other):
-                    return FormerRun(other, f"{owner} {state or ENDED}")
+                counts = owner.endswith(owner_suffix) and (state == ENDED or not must_succeed)
+                if counts and not await self._ran_beside(job, other):
+                    runs.append(FormerRun(other, f"{owner} {state or ENDED}"))
         except ClientError as error:
             if error.code != Code.PERMISSION_DENIED:
                 raise
             logger.info("job %r: runs under other names are unknown: %s", job, error, extra={"cron_job": job})
-        return None
+            return None
+        return runs[0] if len(runs) >= returning else None
+
+    def _count_returning(self, job: str, time: str, owner_suffix: str, have_run: Collection[str]) -> int:
+        """Return how many jobs with this schedule lacked the run, before this process caught up on any of them."""
+        counts = _returning.setdefault(self._client, {})
+        key = self._prefix, owner_suffix
+        if key not in counts or counts[key][0] != time:
+            alike = {name for name, is_alike in self._declared().items() if is_alike and name.startswith(self._prefix)}
+            counts[key] = time, len({job} | alike.difference(have_run))
+        return counts[key][1]
 
     def _is_former_name(self, job: str) -> bool:
         # A name with a further dot belongs to another service, whose name starts with this one's.
-        return job.removeprefix(self._prefix).isidentifier() and not self._is_declared(job)
+        return job.removeprefix(self._prefix).isidentifier() and job not in self._declared()
 
     async def _ran_beside(self, job: str, other: str) -> bool:
         last = await self._client.get(LAST_RUN + job)

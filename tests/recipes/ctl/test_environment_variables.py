@@ -14,7 +14,15 @@ OTHER = "other.invalid:2379"
 
 
 @pytest.mark.parametrize(
-    "command", ["del cache/a", "put new 1", "queue push mail 1", "topics publish orders 1", "snapshot save {file}"]
+    "command",
+    [
+        "del cache/a",
+        "put new 1",
+        "once run migrate -- true",
+        "queue push mail 1",
+        "topics publish orders 1",
+        "snapshot save {file}",
+    ],
 )
 def test_command_that_writes_refuses_two_clusters(store: Store, command: str, tmp_path) -> None:
     result = store.kvctl(command.format(file=tmp_path / "backup.db"), ETCDCTL_ENDPOINTS=OTHER)
@@ -24,6 +32,10 @@ def test_command_that_writes_refuses_two_clusters(store: Store, command: str, tm
 
 def test_endpoints_flag_chooses_between_two_clusters(store: Store) -> None:
     assert store.kvctl(f"del cache/a --endpoints {store.endpoint}", ETCDCTL_ENDPOINTS=OTHER) == (0, "1\n")
+
+
+def test_invalid_variable_that_the_library_does_not_read_is_ignored(store: Store) -> None:
+    assert store.kvctl("del cache/a", KVCTL_DEBUG="yes") == (0, "1\n")
 
 
 def test_lists_with_a_common_server_name_one_cluster(store: Store) -> None:

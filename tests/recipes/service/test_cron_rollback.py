@@ -76,13 +76,28 @@ async def test_neither_name_repeats_a_run_however_often_the_rename_is_rolled_bac
     assert await releases.run(3, 20, "bill", **options) == []
     assert await releases.run(4, 0, "bill", **options) == ["bill"]
     assert await releases.run(4, 20, "charge", **options) == []
-    assert not caplog.records
+    advised = [record.getMessage().split("`")[1].split() for record in caplog.records]
+    assert [words[1:4] for words in advised] == [
+        ["cron", "trigger", f"shop.{job}"] for job in ("bill", "bill", "charge")
+    ]
 
 
 async def test_old_name_that_has_never_run_does_not_repeat_the_run(releases):
     await releases.run(1, -120, "bill")
     await releases.run(1, 0, "charge")
     assert await releases.run(1, 20, "bill") == []
+
+
+async def test_job_that_the_release_dropped_is_not_covered_by_the_run_of_a_renamed_one(releases):
+    await releases.run(1, 0, "backup", "bill")
+    await releases.run(2, 0, "charge")
+    assert await releases.run(2, 20, "backup", "bill") == ["backup", "bill"]
+
+
+async def test_several_renamed_jobs_beside_an_unchanged_one_repeat_nothing(releases):
+    await releases.run(1, 0, "backup", "bill", "report")
+    await releases.run(2, 0, "save", "charge", "report")
+    assert await releases.run(2, 20, "backup", "bill", "report") == []
 
 
 async def test_old_name_catches_up_if_the_new_one_has_not_run(releases):
@@ -128,7 +143,7 @@ async def test_only_a_missing_permission_counts_as_no_former_run(kv, monkeypatch
         raise ClientError(code, "rejected")
 
     monkeypatch.setattr(Client, "range", reject)
-    search = FormerNames(kv, "shop.", lambda _: False).find_run("shop.bill", "", owner_suffix="", must_succeed=False)
+    search = FormerNames(kv, "shop.", dict).find_run("shop.bill", "", owner_suffix="", must_succeed=False)
     (outcome,) = await asyncio.gather(search, return_exceptions=True)
     monkeypatch.undo()
     assert (outcome is None) == (code is Code.PERMISSION_DENIED)
