@@ -7,7 +7,7 @@ collects several calls for ``asyncio.gather`` may have put the next value into t
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import wraps
 from typing import Any, NoReturn, TypeVar, cast
 
@@ -60,13 +60,17 @@ def each(serialize: Callable[[Any], bytes]) -> Callable[[Any], object]:
     """Return a function that serializes a batch. Anything but a collection is left for the method to reject."""
 
     def serialize_batch(values: Any) -> object:
-        if type(values) is list or (
-            isinstance(values, Collection | Iterator) and not isinstance(values, str | bytes | Mapping)
-        ):
+        if type(values) is list or _is_batch(values):
             return [serialize(value) for value in values]
         return values
 
     return serialize_batch
+
+
+def _is_batch(values: object) -> bool:
+    # A text, a mapping and a pydantic model can be iterated too, but each is one value.
+    is_one_value = isinstance(values, str | bytes | Mapping) or hasattr(values, "model_dump_json")
+    return isinstance(values, Iterable) and not is_one_value
 
 
 def shallow_copy(argument: Any) -> Any:

@@ -68,6 +68,16 @@ async def test_lists_may_be_cleared_after_the_call(kv):
     assert None not in (await kv.get("then"), await kv.get("otherwise"))
 
 
+async def test_batch_may_be_any_iterable_but_not_a_model(kv):
+    class Rows:
+        def __iter__(self):
+            return iter(["one", "two"])
+
+    assert len(await Queue(kv, "q").put_many(Rows())) == 2
+    with pytest.raises(TypeError, match="Settings"):
+        await Queue(kv, "q").put_many(Settings())
+
+
 async def test_ack_keeps_its_operations(kv):
     await Queue(kv, "q").put("")
     async with Queue(kv, "q").consumer() as consumer:
