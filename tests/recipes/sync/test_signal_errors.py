@@ -67,7 +67,7 @@ def test_service_call_does_not_retry_a_wrapped_signal_handler_error() -> None:
         def unavailable(self, message: str) -> Exception:
             return ConnectionError(message)
 
-    upstream = Mock(error=None, key_header=None, ignored_headers={})
+    upstream = Mock(error=None, key_header=None, declared_headers={})
     upstream.view._acquire.return_value = (Mock(address="127.0.0.1:1"), {})
     with pytest.raises(ConnectionError), Call(upstream, True):
         send()
