@@ -46,6 +46,14 @@ def remove(log: RevisionLog, dead: list[tuple[int, bytes]]) -> None:
         pass
 
 
+def test_get_each_equals_get_in_dense_and_sparse_chunks_and_in_any_order() -> None:
+    log = filled(60)
+    remove(log, [(revision, log.get(revision)) for revision in (3, *range(10, 17), *range(26, 34))])
+    ascending = list(range(70))
+    for revisions in (ascending, ascending[::-1], random.Random(1).sample(ascending, 70)):
+        assert list(log.get_each(revisions)) == [log.get(revision) for revision in revisions]
+
+
 def test_mvcc_revision_log_finds_and_removes_single_records_of_a_multi_key_txn() -> None:
     log = RevisionLog(2)
     entry = (record(2, b"a"), record(2, b"b"))
