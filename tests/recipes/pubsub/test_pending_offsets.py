@@ -21,11 +21,11 @@ def test_record_covers_exactly_the_settled_messages_across_takeovers(seed):
         tracked = []
         for revision in log[: rng.randint(1, 2 * len(log))]:
             if pending := offsets.inherit(revision):
-                offsets.track([pending])
+                offsets.track(pending)
                 tracked += pending
             if tracked and rng.random() < 0.7:
                 chosen = tracked.pop(rng.randrange(len(tracked)))
-                offsets.settle(chosen)
+                offsets.settle([chosen])
                 if rng.random() < 0.2:
                     offsets.postpone(chosen)
                 else:

@@ -23,8 +23,9 @@ def test_whole_revisions_leave_in_order_and_reading_pauses_from_full_to_half_emp
             buffer.add(waiting[-1], offset)
         else:
             wanted = rng.randint(1, 4)
-            revisions, messages = buffer.take(wanted)
-            assert revisions == [waiting.pop(0) for _ in revisions]
+            messages = buffer.take(wanted)
+            revisions = [waiting.pop(0) for _ in {one.offset for one in messages}]
+            assert messages == [one for revision in revisions for one in revision]
             assert len(messages) >= wanted or not waiting
             assert sum(map(len, revisions[:-1])) < wanted
         held = sum(MESSAGE_BYTES + len(one.value) for revision in waiting for one in revision)

@@ -5,7 +5,7 @@ The rule: the committed offset never passes an unsettled message, unless retenti
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.subscriber import Message
@@ -63,29 +63,28 @@ class PendingOffsets:
             del self._left[offset]
         return pending
 
-    def track(self, revisions: list[list[Message]]) -> None:
+    def track(self, messages: list[Message]) -> None:
         """Record the messages of consecutive revisions as pending."""
-        for messages in revisions:
-            offset = messages[0].offset
-            size = len(messages)
-            self._left[offset] = size
-            self.unsettled += size
-            if size > 1:
-                self._done.setdefault(offset, set())
-        self._through = max(self._through, offset)
+        sizes = Counter([message.offset for message in messages])
+        self._left.update(sizes)
+        self.unsettled += len(messages)
+        if len(sizes) < len(messages):
+            self._done |= {offset: set() for offset, size in sizes.items() if size > 1 and offset not in self._done}
+        self._through = max(self._through, messages[-1].offset)
 
-    def settle(self, message: Message) -> None:
-        """Record that a tracked message is handled or dead-lettered."""
-        offset = message.offset
-        self.unsettled -= 1
-        self.settled.append(message)
-        if offset in self._done:
-            self._done[offset].add(message.id)
-        left = self._left[offset] - 1
-        if left:
-            self._left[offset] = left
-        else:
-            del self._left[offset]
+    def settle(self, messages: list[Message]) -> None:
+        """Record that tracked messages are handled or dead-lettered."""
+        self.unsettled -= len(messages)
+        self.settled += messages
+        left = self._left
+        for message in messages:
+            offset = message.offset
+            if offset in self._done:
+                self._done[offset].add(message.id)
+            if left[offset] > 1:
+                left[offset] -= 1
+            else:
+                del left[offset]
 
     def postpone(self, message: Message) -> None:
         """Undo a :meth:`settle` that is not stored yet. Call :meth:`resume` before settling the message again."""

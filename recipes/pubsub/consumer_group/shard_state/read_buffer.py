@@ -6,8 +6,6 @@ The rule: messages leave in order and in whole revisions, and reading pauses at 
 from __future__ import annotations
 
 from collections import deque
-from itertools import groupby
-from operator import attrgetter
 
 from recipes.pubsub.subscriber import Message
 
@@ -16,40 +14,39 @@ MESSAGE_BYTES = 300
 
 
 class ReadBuffer:
-    """A queue of revisions.
+    """A queue of messages.
 
     Attributes:
         bytes_max: The size at which it is full.
         position: The revision up to which the shard has read.
-        revisions: The messages of each revision, oldest first. Callers only read it.
+        messages: The messages, oldest first. Callers only read it.
         is_full: True from reaching ``bytes_max`` until the buffer is half empty.
     """
 
     def __init__(self, bytes_max: int, position: int) -> None:
         self.bytes_max = bytes_max
         self.position = position
-        self.revisions: deque[list[Message]] = deque()
+        self.messages: deque[Message] = deque()
         self.is_full = False
         self._bytes = 0
 
     def add(self, messages: list[Message], position: int) -> None:
         """Add the messages of the next revisions. There are no others up to the revision ``position``."""
-        self.revisions.extend([list(together) for _, together in groupby(messages, attrgetter("offset"))])
+        self.messages += messages
         self._bytes += _memory_of(messages)
         self.is_full = self._bytes >= self.bytes_max
         self.position = position
 
-    def take(self, wanted: int) -> tuple[list[list[Message]], list[Message]]:
-        """Remove revisions until they have ``wanted`` messages. Return those by revision, and as one list."""
-        revisions = []
-        while self.revisions and wanted > 0:
-            revisions.append(self.revisions.popleft())
-            wanted -= len(revisions[-1])
-        messages = [message for together in revisions for message in together]
+    def take(self, wanted: int) -> list[Message]:
+        """Remove and return ``wanted`` messages, and the rest of the last one's revision."""
+        read = self.messages
+        messages = [read.popleft() for _ in range(min(wanted, len(read)))]
+        while messages and read and read[0].offset == messages[-1].offset:
+            messages.append(read.popleft())
         self._bytes -= _memory_of(messages)
         if self._bytes <= self.bytes_max // 2:
             self.is_full = False
-        return revisions, messages
+        return messages
 
 
 def _memory_of(messages: list[Message]) -> int:
