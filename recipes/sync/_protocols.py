@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, Generic, TypeVar, cast
@@ -76,10 +76,15 @@ class Stream(Iterator[T]):
     """A blocking iterator over an asynchronous one. If you stop early, close it or drop the reference.
 
     Threads may share a stream; each item is delivered to one of them.
+
+    Args:
+        take_buffered: Returns the next item if it is already in memory, and otherwise None. It runs on the calling
+            thread, which saves the two thread switches that cost far more than the item.
     """
 
-    def __init__(self, items: AsyncIterator[T]) -> None:
+    def __init__(self, items: AsyncIterator[T], take_buffered: Callable[[], T | None] | None = None) -> None:
         self._items = items
+        self._take_buffered = take_buffered
         self._turn = asyncio.Lock()
         self._origin = Origin()
 
@@ -88,6 +93,10 @@ class Stream(Iterator[T]):
         return self._origin.is_parent and self._turn.locked()
 
     def __next__(self) -> T:
+        take_buffered = self._take_buffered
+        if take_buffered is not None and not self._turn.locked() and (item := take_buffered()) is not None:
+            return item
+
         async def work() -> T:
             if self._is_stuck():
                 self._origin.check("the iterator")
@@ -103,6 +112,7 @@ class Stream(Iterator[T]):
 
     def close(self) -> None:
         """Close the stream and release its resources."""
+        self._take_buffered = None
         if not self._is_stuck():
             finish(_close(self._items))
 

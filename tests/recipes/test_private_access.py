@@ -30,6 +30,7 @@ READERS = {
     "_runtime": {"ctl", "integrations", "testing"},  # This is an attribute of a service.
     "_store": {"integrations", "service"},  # This is an attribute of a queue.
     "_tags": {"ctl", "testing"},  # This is an attribute of a discovery view.
+    "_take_buffered": {"sync"},  # This is a method of a subscriber.
     "_views": {"ctl"},  # This is an attribute of a service.
 }
 """The other packages that may read an attribute. Its underscore only hides it from applications."""

@@ -60,7 +60,9 @@ class Subscriber(Reader):
         Args:
             on_gap: Called with a :class:`Resync` before the first message after a gap.
         """
-        return Stream(self._inner.messages(on_gap=None if on_gap is None else as_listener(on_gap)))
+        return Stream(
+            self._inner.messages(on_gap=None if on_gap is None else as_listener(on_gap)), self._inner._take_buffered
+        )
 
     def next(self, timeout: float | timedelta | None = None) -> Message | Resync:
         """Return the next message, or a :class:`Resync` if messages were lost.
@@ -75,7 +77,7 @@ class Subscriber(Reader):
         return run(self._inner.next(timeout))
 
     def __next__(self) -> Message | Resync:
-        return advance(self._inner)
+        return self._inner._take_buffered() or advance(self._inner)
 
     def close(self) -> None:
         """Close the subscription and end any pending iteration. Idempotent."""
