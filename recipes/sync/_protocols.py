@@ -6,16 +6,23 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeAlias, TypeVar, cast
 
 from recipes._core.blocking.blocking_block import entering, leave
 from recipes._core.blocking.blocking_call import finish, run, start_task
 from recipes._core.blocking.with_statement import watched
 from recipes._runtime.event_loops.background import post
+from recipes._runtime.event_loops.concurrency import runs_greenlets
 from recipes._runtime.event_loops.forking import Origin
 from recipes.sync._proxy import wrap
 
 T = TypeVar("T")
+
+TakeBuffered: TypeAlias = Callable[[], T | None]
+"""Returns an iterator's next item if that is already in memory, and otherwise None.
+
+It runs on the calling thread, which saves two thread switches that cost far more than the item.
+"""
 
 
 class Within(Generic[T]):
@@ -59,12 +66,19 @@ def _without_waiting(work: Coroutine[Any, Any, T]) -> T:
     raise AssertionError(f"{work!r} is marked any_thread, but it waits")
 
 
-def advance(items: AsyncIterator[T]) -> T:
+def _buffered(take: TakeBuffered[T] | None) -> T | None:
+    # Waiting for the loop is what gives other greenlets their turn, so they would stall during a long replay.
+    return None if take is None or runs_greenlets() else take()
+
+
+def advance(items: AsyncIterator[T], take_buffered: TakeBuffered[T] | None = None) -> T:
     """Return the next item of an asynchronous iterator.
 
     Raises:
         StopIteration: there is none.
     """
+    if (item := _buffered(take_buffered)) is not None:
+        return item
 
     async def work() -> T:
         return await anext(items)
@@ -76,13 +90,9 @@ class Stream(Iterator[T]):
     """A blocking iterator over an asynchronous one. If you stop early, close it or drop the reference.
 
     Threads may share a stream; each item is delivered to one of them.
-
-    Args:
-        take_buffered: Returns the next item if it is already in memory, and otherwise None. It runs on the calling
-            thread, which saves the two thread switches that cost far more than the item.
     """
 
-    def __init__(self, items: AsyncIterator[T], take_buffered: Callable[[], T | None] | None = None) -> None:
+    def __init__(self, items: AsyncIterator[T], take_buffered: TakeBuffered[T] | None = None) -> None:
         self._items = items
         self._take_buffered = take_buffered
         self._turn = asyncio.Lock()
@@ -93,8 +103,7 @@ class Stream(Iterator[T]):
         return self._origin.is_parent and self._turn.locked()
 
     def __next__(self) -> T:
-        take_buffered = self._take_buffered
-        if take_buffered is not None and not self._turn.locked() and (item := take_buffered()) is not None:
+        if not self._turn.locked() and (item := _buffered(self._take_buffered)) is not None:
             return item
 
         async def work() -> T:

@@ -47,8 +47,6 @@ STARTED_ON_CALLING_THREAD = {
 BUFFERED = {"Subscriber": {"__anext__", "messages"}}
 """By class, the iterators that take an item on the calling thread if it has already been read."""
 
-_TAKE_BUFFERED = "self._inner._take_buffered"
-
 RELEASING = frozenset({"ack", "close", "leave", "nack", "reject", "release", "resign", "revoke_lease"})
 """The names of methods that give up something held, and that must therefore start even after an interrupt."""
 
@@ -330,12 +328,11 @@ class ClassWriter:
             self.module.bridge.add("UndoableCall")
             call = f"UndoableCall(self._inner.open({handed}), lambda _: self._inner.close())"
             return self.undoable(member, key, parameters, returns, text, call)
-        is_buffered = key in BUFFERED.get(self.name[1], ())
+        take_buffered = ", self._inner._take_buffered" if key in BUFFERED.get(self.name[1], ()) else ""
         if key == "__anext__":
             self.module.bridge.add("advance")
             turned = self.result(member, returns)
-            work = f"{_TAKE_BUFFERED}() or advance(self._inner)" if is_buffered else "advance(self._inner)"
-            return self.method("__next__", parameters, returns, "", work, turned)
+            return self.method("__next__", parameters, returns, "", f"advance(self._inner{take_buffered})", turned)
         if key == "__aiter__":
             if isinstance(node, ast.FunctionDef):
                 return f"    def __iter__(self) -> {returns}:\n        return self"
@@ -351,7 +348,7 @@ class ClassWriter:
         if is_generator(node):
             self.module.bridge.add("Stream")
             item = self.item(member, node.returns)
-            work = f"Stream(self._inner.{key}({handed}){f', {_TAKE_BUFFERED}' if is_buffered else ''})"
+            work = f"Stream(self._inner.{key}({handed}){take_buffered})"
             return self.method(key, parameters, f"Stream[{item}]", text, work, None)
         if isinstance(node, ast.AsyncFunctionDef):
             run = "finish" if key in RELEASING else "run"

@@ -75,7 +75,7 @@ class _NoIdleThreads(ThreadPoolExecutor):
 
     def __init__(self, *, runs_greenlets: bool) -> None:
         super().__init__()
-        self._runs_greenlets = runs_greenlets
+        self.runs_greenlets = runs_greenlets
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
@@ -87,7 +87,7 @@ class _NoIdleThreads(ThreadPoolExecutor):
                 except BaseException as error:
                     future.set_exception(error)
 
-        if self._runs_greenlets:
+        if self.runs_greenlets:
             threading.Thread(target=work, name="recipes-blocking", daemon=False).start()
         else:
             start_os_thread(work, "recipes-blocking", daemon=False)

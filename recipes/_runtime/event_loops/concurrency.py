@@ -75,7 +75,7 @@ def _on_gevent_event(event: object) -> None:
         sys.modules["gevent"].get_hub()
 
 
-def _runs_greenlets() -> bool:
+def runs_greenlets() -> bool:
     """Return whether a blocking wait could stall greenlets. A program may use them without any patch."""
     get_hub = getattr(sys.modules.get("gevent._hub_local"), "get_hub_if_exists", None)
     return get_hub is not None and (uses_gevent() or get_hub() is not None)
@@ -83,7 +83,7 @@ def _runs_greenlets() -> bool:
 
 def current_greenlet() -> Any:
     """Return the calling ``gevent.Greenlet`` if ``threading`` cannot tell it from the others, or else None."""
-    if "gevent" not in sys.modules or is_gevent_patched() or not _runs_greenlets():
+    if "gevent" not in sys.modules or is_gevent_patched() or not runs_greenlets():
         return None
     gevent = sys.modules["gevent"]
     current = gevent.getcurrent()
@@ -92,7 +92,7 @@ def current_greenlet() -> Any:
 
 def in_gevent_hub() -> bool:
     """Return whether the caller runs in gevent's hub, as a signal handler may. No greenlet runs until it returns."""
-    return _runs_greenlets() and isinstance(sys.modules["gevent"].getcurrent(), sys.modules["gevent.hub"].Hub)
+    return runs_greenlets() and isinstance(sys.modules["gevent"].getcurrent(), sys.modules["gevent.hub"].Hub)
 
 
 def has_secondary_hub() -> bool:
@@ -102,7 +102,7 @@ def has_secondary_hub() -> bool:
 
 def new_latch() -> Latch:
     """Return a latch for which the calling thread or greenlet can wait."""
-    if _runs_greenlets():
+    if runs_greenlets():
         from recipes._runtime.event_loops.gevent_loops import GreenletLatch
 
         return GreenletLatch()
@@ -113,7 +113,7 @@ def new_latch() -> Latch:
 
 def new_wakeups() -> Wakeups:
     """Return wakeups for the calling thread or greenlet."""
-    if _runs_greenlets():
+    if runs_greenlets():
         from recipes._runtime.event_loops.gevent_loops import GreenletWakeups
 
         return GreenletWakeups()

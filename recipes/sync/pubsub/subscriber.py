@@ -77,7 +77,7 @@ class Subscriber(Reader):
         return run(self._inner.next(timeout))
 
     def __next__(self) -> Message | Resync:
-        return self._inner._take_buffered() or advance(self._inner)
+        return advance(self._inner, self._inner._take_buffered)
 
     def close(self) -> None:
         """Close the subscription and end any pending iteration. Idempotent."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
@@ -54,3 +55,25 @@ def test_threads_that_share_a_stream_get_each_message_once(topic):
         sys.setswitchinterval(interval)
     assert sorted(number for share in shares for number in share) == list(numbers)
     assert all(share == sorted(share) for share in shares)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_replay_gives_other_greenlets_their_turn(node, namespace):
+    pytest.importorskip("gevent")
+    program = f"""
+from gevent import monkey
+monkey.patch_all()
+import gevent
+from recipes.sync import Client, Topic
+
+with Client({node.endpoint!r}, namespace={namespace!r}) as client:
+    topic = Topic(client, "orders")
+    topic.publish_many(["a", "b", "c"])
+    with topic.subscribe(replay=True) as subscriber:
+        next(subscriber)
+        for messages in (subscriber, subscriber.messages()):
+            other = gevent.spawn(print, "other")
+            print(next(messages).text)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["other", "b", "other", "c"]
