@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from kvserver.system.textfile import readable
+from kvserver.system.textfile import escaped
 from recipes._runtime.event_loops.background import call_user_code
 from recipes.client.client import Client
 from recipes.client.txn import Get
@@ -57,7 +57,7 @@ async def read_models(client: Client, key: str, services: Collection[str]) -> St
     found = await client.txn(then=[Get(readers_prefix(key), prefix=True), Get(models_prefix(key), prefix=True)])
     schemas = {item.key.removeprefix(models_prefix(key)): decode_schema(item) for item in found.range(1)}
     reports = read_reports(found.range(0), (), 0, 0)
-    own = [one for one in reports if one.status.service in services and one.key in ("", readable(key))]
+    own = [one for one in reports if one.status.service in services and one.key in ("", escaped(key))]
     leases = {one.named_lease for one in own} - {0}
     expired = leases - (await live_leases(client, leases)).keys()
     digests = {

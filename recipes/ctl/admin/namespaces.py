@@ -20,9 +20,9 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.growth import read_growth
 from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.names import is_unknown_queue
 from recipes.ctl.inventory.scanning import sample_roles
 from recipes.errors import RecipeError
-from recipes.jobs.queue.keys import queue_base
 
 logger = get_logger(__name__)
 
@@ -76,12 +76,10 @@ def warn_of_unknown_queue(invocation: Invocation, name: str) -> None:
     This is not an error, because an empty queue has no keys before its first deploy or while its workers are stopped.
     """
 
-    async def first_key(client: Client) -> list[str]:
-        base = queue_base(plain_name("queue", name))
-        return [item.key for item in await client.range(base, prefix=True, limit=1, keys_only=True)]
+    async def find(client: Client) -> list[str]:
+        return [] if await is_unknown_queue(client, plain_name("queue", name)) else [name]
 
-    # A user who may read only some of the queue's keys gets no warning.
-    if not listed(invocation, RecipeKind.QUEUE, lambda client: if_permitted(first_key(client), [name]), name):
+    if not listed(invocation, RecipeKind.QUEUE, find, name):
         invocation.eprint(f"warning: queue {name} has no items and no consumers; check its name")
 
 

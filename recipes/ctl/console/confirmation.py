@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import unicodedata
 from collections.abc import Sequence
 
 from recipes.ctl.console.diff import Line
@@ -17,7 +18,12 @@ SEEN = "seen"
 
 def is_confirmed(ctx: RequestContext, name: str = "") -> bool:
     """Return whether the form is the answer to a confirmation page, with the name that the page asked for."""
-    return ctx.form.text(SURE) == (readable(name) or "yes")
+    return _as_seen(ctx.form.text(SURE)) == _as_seen(readable(name) or "yes")
+
+
+def _as_seen(name: str) -> str:
+    """Drop the differences that nobody can see in order to type them: the kinds of spaces, and joiners."""
+    return "".join(letter for letter in unicodedata.normalize("NFKC", name) if letter.isprintable())
 
 
 def ask(

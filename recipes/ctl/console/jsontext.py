@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+from itertools import pairwise
 
 from recipes._runtime.alignment import differences
 from recipes.config.documents.document import DocumentFormat
@@ -93,8 +94,11 @@ def join_lines(text: str, style: str) -> str:
     >>> join_lines("[\\n  80,\\n  https\\n]", "wide")
     '[80, https]'
     """
-    lines = [line.strip() for line in text.strip().split("\n")]
+    lines = [line.strip(" \t") for line in text.strip(" \t\n").split("\n")]
     if len(lines) == 1 or (lines[0], lines[-1]) not in (("[", "]"), ("{", "}")):
+        return text
+    # Joining two items that have no comma between them would make one item of them.
+    if any(one[-1] not in ",[{" and following[0] not in "]}" for one, following in pairwise(filter(None, lines))):
         return text
     comma, colon = STYLES[style]
     lines = [line.replace('": ', f'"{colon}', 1) if _FIELD.match(line) else line for line in lines]
@@ -115,9 +119,12 @@ def to_form(text: str, format: DocumentFormat) -> tuple[str, str]:
 
 
 def from_form(text: str, style: str) -> str:
-    """Return the document to store for a form's text. Browsers submit all line endings as CRLF."""
+    """Return the document to store for a form's text. Browsers submit all line endings as CRLF.
+
+    The indentation that :func:`to_form` added is removed again. A text of one line has none, so it stays as typed.
+    """
     text = _LINE_ENDING.sub("\r\n" if style == "windows" else "\n", text)
-    return to_single_line(text, style) if style in STYLES else text
+    return to_single_line(text, style) if style in STYLES and "\n" in text.strip() else text
 
 
 def with_line_endings(text: str, original: str) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import secrets
 from base64 import urlsafe_b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -18,7 +18,7 @@ from tornado.escape import xhtml_escape
 from tornado.template import Loader
 
 from recipes._runtime.kvctl_command import kvctl_command
-from recipes.client.key_ranges import to_bytes
+from recipes.client.key_ranges import to_bytes, to_text
 from recipes.ctl.console import formatting
 from recipes.ctl.console.request_context import Page, RequestContext
 from recipes.ctl.console.urls import BASE64, Argument
@@ -71,20 +71,24 @@ def time_tag(when: str | int) -> str:
 
 def hidden(**arguments: Argument) -> str:
     """Return hidden form fields that are equivalent to these query arguments."""
-    fields = []
-    for name, value in arguments.items():
-        raw = to_bytes(str(value) if isinstance(value, int) else value or b"")
-        text = raw.decode(errors="replace")
+    return carried((name, str(one) if isinstance(one, int) else one) for name, one in arguments.items() if one)
+
+
+def carried(fields: Iterable[tuple[str, str | bytes]]) -> str:
+    """Return hidden form fields that a browser sends back with exactly these values."""
+    tags = []
+    for name, value in fields:
+        raw = to_bytes(value)
+        text = to_text(raw)
         # A form field cannot hold invalid UTF-8 or control characters, so send such a value as base64.
-        if text.encode() != raw or not text.isprintable():
+        if not text.isprintable():
             name, text = f"{name}{BASE64}", urlsafe_b64encode(raw).decode()
-        if text:
-            fields.append(f'<input type="hidden" name="{xhtml_escape(name)}" value="{xhtml_escape(text)}">')
-    return "".join(fields)
+        tags.append(f'<input type="hidden" name="{xhtml_escape(name)}" value="{xhtml_escape(text)}">')
+    return "".join(tags)
 
 
-def render(page: Page, ctx: RequestContext, *, notice: str = "") -> Rendered:
-    """Render a page. ``notice`` is the flash message of the previous action."""
+def render(page: Page, ctx: RequestContext, *, notice: str = "", has_failed: bool = False) -> Rendered:
+    """Render a page. ``notice`` is the flash message of the previous action, which may have failed."""
     regions: dict[str, str] = {}
 
     def region(name: str) -> Callable[[bytes], str]:
@@ -100,10 +104,12 @@ def render(page: Page, ctx: RequestContext, *, notice: str = "") -> Rendered:
         "session": ctx.session,
         "link": ctx.link,
         "hidden": partial(hidden, **{"in": ctx.namespace}),
+        "carried": carried,
         "kvctl": partial(kvctl_command, namespace=ctx.namespace),
         "region": region,
         "static": lambda name: ctx.base + static_address(name),
         "notice": notice,
+        "has_failed": has_failed,
         "token": TOKEN,
         "digest": DIGEST,
         "words": formatting,

@@ -62,15 +62,17 @@ class Page:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The result of a successful form action.
+    """The result of a form action that needs no more input.
 
     Attributes:
         text: The flash message.
         address: The URL to redirect to.
+        has_failed: Whether the action, or a part of it, did not have the effect that the user wanted.
     """
 
     text: str
     address: str
+    has_failed: bool = False
     is_result: ClassVar[bool] = True
 
 
@@ -129,6 +131,10 @@ class RequestContext:
     def typed(self, action: str, field: str) -> str:
         """Return what the user entered into a field, if the form with this action is shown again after an error."""
         return self.form.text(field) if self.form.text("do") == action else ""
+
+    def asked(self, field: str) -> str:
+        """Return what the user entered into a search box. The browser sends it again, so it must have no escapes."""
+        return self.query.raw(field).decode(errors="replace")
 
     def below(self, prefix: str) -> WatchTarget:
         """Return the watch target for a prefix in the selected namespace."""

@@ -8,14 +8,18 @@ from __future__ import annotations
 import re
 from base64 import urlsafe_b64decode
 from collections.abc import Mapping
+from contextlib import suppress
 from urllib.parse import parse_qsl, quote_from_bytes
 
-from recipes.client.key_ranges import to_bytes
+from recipes.client.key_ranges import to_bytes, to_text
 
 Argument = str | bytes | int | None
 
 BASE64 = ".base64"
 """The name suffix of a form field whose binary value is Base64-encoded."""
+
+NUMBER_MAX = 2**63 - 1
+"""The largest revision that the protocol can carry."""
 
 
 class RequestError(Exception):
@@ -72,6 +76,10 @@ class Query:
             raise RequestError("The request has too many fields.") from None
         self._values: dict[str, list[str]] = {}
         for name, value in pairs:
+            # A field with invalid Base64 keeps its suffix, and `raw` reports it.
+            if name.endswith(BASE64):
+                with suppress(ValueError):
+                    name, value = name.removesuffix(BASE64), to_text(urlsafe_b64decode(value))
             self._values.setdefault(name, []).append(value)
 
     def __contains__(self, name: str) -> bool:
@@ -105,16 +113,14 @@ class Query:
         Raises:
             RequestError: The argument is invalid Base64.
         """
-        encoded = self.text(name + BASE64)
-        if not encoded:
-            return to_bytes(self.text(name))
-        try:
-            return urlsafe_b64decode(encoded)
-        except ValueError:
-            raise RequestError(f"{name}{BASE64}: invalid Base64") from None
+        if name + BASE64 in self:
+            raise RequestError(f"{name}{BASE64}: invalid Base64")
+        return to_bytes(self.text(name))
 
     def number(self, name: str, default: int = 0) -> int:
         """Return an argument as a non-negative integer, or the default if it is missing or empty.
+
+        It may have thousands separators, as the pages show it.
 
         Raises:
             RequestError: The argument is not such an integer.
@@ -122,6 +128,8 @@ class Query:
         text = self.text(name)
         if not text:
             return default
-        if not text.isascii() or not text.isdecimal() or len(text) > 19:
+        if not re.fullmatch(r" *([0-9]+|[0-9]{1,3}(,[0-9]{3})+) *", text):
             raise RequestError(f"{name}={text}: expected an integer")
-        return int(text)
+        if len(text) > 30 or (number := int(text.replace(",", ""))) > NUMBER_MAX:
+            raise RequestError(f"{name}={text}: expected an integer of at most {NUMBER_MAX}")
+        return number

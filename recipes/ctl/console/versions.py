@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from kvserver.errors import Code
 from recipes.client.client import Client
 from recipes.client.types import KeyValue
-from recipes.ctl.operations.undelete.lost_keys import replay
+from recipes.ctl.operations.undelete.lost_keys import newest_revision, replay
 from recipes.errors import ClientError, CompactedError
 
 VERSIONS = 20
@@ -85,6 +85,38 @@ async def read_versions(client: Client, key: bytes, *, revision: int, limit: int
     return Versions(tuple(found))
 
 
+async def readable_revision(client: Client, key: bytes, revision: int) -> int:
+    """Return a revision at which a key can be read as it was at ``revision``.
+
+    A compaction keeps the version that is current at its own revision, however long ago that version was written.
+
+    Raises:
+        CompactedError: That version is gone.
+    """
+    try:
+        await client.range(key, revision=revision, count_only=True)
+    except CompactedError:
+        oldest = await _oldest_revision(client, key, revision)
+        kept = await client.get(key, revision=oldest)
+        if kept is None or kept.mod_revision > revision:
+            raise
+        return oldest
+    return revision
+
+
+async def _oldest_revision(client: Client, key: bytes, compacted: int) -> int:
+    """Find the revision of the last compaction. The error of a read does not name it."""
+    kept = await newest_revision(client, key)
+    while kept - compacted > 1:
+        middle = (compacted + kept) // 2
+        try:
+            await client.range(key, revision=middle, count_only=True)
+            kept = middle
+        except CompactedError:
+            compacted = middle
+    return kept
+
+
 async def _last_deletion(client: Client, key: bytes, revision: int) -> int | None:
     """Return the revision that last deleted a key which is absent at ``revision``, or None if none is found.
 
@@ -106,7 +138,7 @@ async def _replayed_deletion(client: Client, key: bytes, first: int, last: int) 
     try:
         async with (
             asyncio.timeout(REPLAY_SECONDS_MAX),
-            aclosing(replay(client, key, first, last, is_key=True)) as events,
+            aclosing(replay(client, (key, b""), first, last)) as events,
         ):
             return max([event.kv.mod_revision async for event in events], default=None)
     except CompactedError as error:

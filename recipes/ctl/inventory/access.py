@@ -80,13 +80,23 @@ async def read_permitted(
     try:
         return list(await read(whole))
     except ClientError as error:
-        if error.code != Code.PERMISSION_DENIED or (user := await own_user(client)) is None:
-            raise
-        granted = await permissions_of(client, user)
-        readable = allowed_ranges((one.key, one.range_end) for one in granted if "read" in one.access)
-        if not (parts := _within(whole, readable)):
-            raise
+        parts = await permitted_parts(client, whole, error)
     return [found for part in parts for found in await read(part)]
+
+
+async def permitted_parts(client: Client, whole: KeyRange, error: ClientError) -> list[KeyRange]:
+    """Return the parts of a range that the user may read, after reading all of it has failed with ``error``.
+
+    Raises:
+        ClientError: That error, if it is not a denial, if the user may read no part, or if its roles are unknown.
+    """
+    if error.code != Code.PERMISSION_DENIED or (user := await own_user(client)) is None:
+        raise error
+    granted = await permissions_of(client, user)
+    readable = allowed_ranges((one.key, one.range_end) for one in granted if "read" in one.access)
+    if not (parts := within(whole, readable)):
+        raise error
+    return parts
 
 
 async def scan_permitted(client: Client, prefix: str) -> list[KeyValue]:
@@ -112,10 +122,10 @@ def relative(client: Client, span: KeyRange) -> tuple[bytes, bytes]:
     return span[0][len(client.namespace) :], span[1][len(client.namespace) :]
 
 
-def _within(whole: KeyRange, spans: Iterable[KeyRange]) -> list[KeyRange]:
+def within(whole: KeyRange, spans: Iterable[KeyRange]) -> list[KeyRange]:
     r"""Return the parts of ranges that lie within another.
 
-    >>> _within((b"b", b"e"), [(b"a", b"b"), (b"c", b"d"), (b"dd", b"\0")])
+    >>> within((b"b", b"e"), [(b"a", b"b"), (b"c", b"d"), (b"dd", b"\0")])
     [(b'c', b'd'), (b'dd', b'e')]
     """
     parts = []

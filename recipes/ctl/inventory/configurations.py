@@ -13,10 +13,8 @@ from dataclasses import dataclass
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.client.txn import Get
-from recipes.config.json_schema.schema import LAYOUT_MARK
-from recipes.config.keys import schema_key
-from recipes.config.reporting.stored_schema import decode_schema
 from recipes.ctl.inventory.access import if_permitted, read_permitted
+from recipes.ctl.inventory.config_form import recorded_form
 from recipes.ctl.inventory.key_classifier import RecipeKind, role_of
 from recipes.ctl.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
 
@@ -63,15 +61,13 @@ def below(namespace: str, names: Sequence[str]) -> list[str]:
 
 
 async def locate(client: Client, keys: Sequence[str]) -> list[Configuration]:
-    """Return how each of these configurations is stored. If it has both layouts or neither, its readers decide."""
+    """Return how each of these configurations is stored. If nothing records that, the stored keys decide."""
 
     async def read(key: str) -> Configuration:
+        if (form := await recorded_form(client, key)) is not None:
+            return Configuration(key, form.is_tree)
         found = await client.txn(then=[Get(key, count_only=True), Get(f"{key}/", prefix=True, count_only=True)])
-        has_document, has_tree = (found.range(index).count > 0 for index in range(2))
-        if has_document != has_tree:
-            return Configuration(key, has_tree)
-        schema = decode_schema(await client.get(schema_key(key)))
-        return Configuration(key, schema.get(LAYOUT_MARK) == "tree")
+        return Configuration(key, not found.range(0).count and found.range(1).count > 0)
 
     located: list[Configuration] = []
     for start in range(0, len(keys), READS_CONCURRENT_MAX):

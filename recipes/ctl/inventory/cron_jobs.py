@@ -20,7 +20,13 @@ from recipes.ctl.inventory.access import if_permitted, scan_permitted
 from recipes.ctl.inventory.cron_state import ACTIVE, INVALID, NO_WORKER, OVERDUE, REMOVED, JobState, job_state
 from recipes.ctl.inventory.names import names_below
 from recipes.ctl.inventory.roster import Roster
-from recipes.ctl.inventory.stored_schedules import ScheduleView, read_schedules, schedule_names, tasks_without_worker
+from recipes.ctl.inventory.stored_schedules import (
+    ScheduleView,
+    last_call,
+    read_schedules,
+    schedule_names,
+    tasks_without_worker,
+)
 from recipes.ctl.inventory.workers import read_roster
 from recipes.jobs.cron.active_runs import GIVEN_UP, SKIPPED, parse_open_run
 from recipes.jobs.cron.keys import CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS, SCHEDULES, declarations_prefix
@@ -207,7 +213,7 @@ def _of_schedule(task: str, view: ScheduleView, now: float, *, has_worker: bool)
     state = OVERDUE if record.next_time.timestamp() + LATE_SECONDS_MAX < now else ACTIVE
     return CronJob(
         job=name,
-        last=None if record.last_time is None else time_text(record.last_time),
+        last=last_call(record)[0] or None,
         running=int(view.outcome == "running"),
         waiting=int(view.outcome == "waiting"),
         state=state if has_worker else NO_WORKER,
@@ -225,8 +231,9 @@ async def runs(client: Client, job: str) -> list[CronRun]:
         return _runs_in(await _read_runs(client, job))
     calls = []
     for _, record, outcome, error in await read_schedules(client, task, [name]):
-        if record is not None and record.last_time is not None:
-            calls.append(CronRun(time_text(record.last_time), "", outcome, None, None, None, error, record.last_job))
+        time, job_id = last_call(record)
+        if time:
+            calls.append(CronRun(time, "", outcome, None, None, None, error, job_id))
     return calls
 
 

@@ -66,10 +66,12 @@ class RefusedConfiguration:
     Attributes:
         is_tree: Whether it has one key per field.
         refusals: The rejections of the active version or the canary version.
+        canary: The canary version, or 0.
     """
 
     is_tree: bool
     refusals: tuple[ConfigRefusal, ...]
+    canary: int
 
 
 class LiveCatalog(WatchSink):
@@ -376,7 +378,7 @@ async def _refused(client: Client, key: str) -> RefusedConfiguration | None:
     with suppress(ConfigInvalidError, ValueError):
         # Read the rejections through ConfigReader, which removes any secrets that their reasons quote.
         current = tuple(await if_permitted(ConfigReader(client, key, tree=bool(fields)).refusals(), current))
-    return RefusedConfiguration(bool(fields), current) if current else None
+    return RefusedConfiguration(bool(fields), current, staged) if current else None
 
 
 async def _newest_revision(client: Client, key: str, *, prefix: bool = False) -> int:

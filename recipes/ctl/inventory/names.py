@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
-from recipes.ctl.inventory.access import read_permitted, relative
+from recipes.ctl.inventory.access import if_permitted, read_permitted, relative
 from recipes.ctl.inventory.scanning import KeyRange
+from recipes.jobs.queue.keys import queue_base
 
 PAGE_KEYS = 100
 
@@ -31,3 +32,9 @@ async def names_below(client: Client, root: str) -> list[str]:
         return names
 
     return sorted(set(await read_permitted(client, root, read)))
+
+
+async def is_unknown_queue(client: Client, name: str) -> bool:
+    """Return whether a queue has no keys, as after a typing error. False if the user may not read all of them."""
+    found = await if_permitted(client.range(queue_base(name), prefix=True, limit=1, keys_only=True), None)
+    return found is not None and found.first is None

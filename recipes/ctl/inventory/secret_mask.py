@@ -19,10 +19,11 @@ from recipes.client.key_ranges import resolve, to_bytes, to_text
 from recipes.client.pagination import list_range
 from recipes.client.txn import Get
 from recipes.client.types import Json
-from recipes.config.documents.document import HIDDEN, HIDDEN_CHANGED, DocumentFormat, any_text, format_of, nest
+from recipes.config.documents.document import HIDDEN, HIDDEN_CHANGED, any_text, nest
 from recipes.config.documents.history import recorded_secrets
 from recipes.config.json_schema.redaction import NOT_SHOWN, Redactor
 from recipes.config.keys import HISTORY, REFUSED, SCHEMA, STAGED
+from recipes.ctl.inventory.config_form import document_format
 from recipes.errors import ClientError, CompactedError
 
 PROBES_MAX = 64
@@ -78,6 +79,10 @@ class SecretMask:
                 continue
             self.learn(KeyValue(key=key[len(client.namespace) :], value=one.value) for key, one in found.items())
 
+    def owners(self, key: bytes) -> list[str]:
+        """Return the configurations that were found at a key or at a folder above it, the nearest first."""
+        return [owner for owner in _possible_owners(to_text(key)) if owner in self._redactors]
+
     def redactor(self, key: str) -> Redactor:
         """Return what was learned about the configuration with this key."""
         return self._redactors[key]
@@ -100,7 +105,7 @@ class SecretMask:
             if mark:
                 return self._render_record(owner, redactor, value)
             old = None if before is None else any_text(before)
-            return to_bytes(redactor.render(any_text(value), format_of(name), old))
+            return to_bytes(redactor.render(any_text(value), document_format(redactor.schema, name), old))
         for tree in _parents(name):
             if redactor := self._redactors.get(tree):
                 field = json.dumps(nest({key[len(to_bytes(tree)) + 1 :]: b"value"}))
@@ -119,7 +124,7 @@ class SecretMask:
         record = _record(value)
         if record is None:
             return to_bytes(NOT_SHOWN)
-        format: DocumentFormat = "json" if record.get("format") == "tree" else format_of(owner)
+        format = "json" if record.get("format") == "tree" else document_format(redactor.schema, owner)
         for holder in (record, record.get("replaced")):
             if isinstance(holder, dict) and "document" in holder:
                 holder["document"] = redactor.render(str(holder["document"]), format)

@@ -43,6 +43,17 @@ class ScheduleView(NamedTuple):
     error: RunError | None = None
 
 
+def last_call(record: ScheduleRecord | None) -> tuple[str, str]:
+    """Return the time and the job id of a schedule's latest call, scheduled or manual. Both are "" before the first."""
+    if record is None:
+        return "", ""
+    scheduled = "" if record.last_time is None else time_text(record.last_time)
+    # Only the time of a manual call has a fraction. Without the "Z", it sorts after the start of its second.
+    if record.manual_time > scheduled.removesuffix("Z"):
+        return record.manual_time, record.manual_job
+    return scheduled, record.last_job
+
+
 async def schedule_names(client: Client) -> list[str]:
     """Return ``TASK/NAME`` for each schedule that the user may read."""
     names = []
@@ -61,10 +72,10 @@ async def read_schedules(client: Client, task: str, names: Sequence[str]) -> lis
         some = names[start : start + SCHEDULES_PER_READ]
         found = await client.txn(then=[Get(store.record_key(name)) for name in some])
         records = {name: _decode(item.value) for index, name in enumerate(some) for item in found.range(index)}
-        job_ids = [record.last_job for record in records.values() if record is not None and record.last_job]
+        job_ids = [job_id for record in records.values() if (job_id := last_call(record)[1])]
         outcomes = await if_permitted(_outcomes(client, task, job_ids), {}) if job_ids else {}
         for name, record in records.items():
-            views.append(ScheduleView(name, record, *outcomes.get("" if record is None else record.last_job, ())))
+            views.append(ScheduleView(name, record, *outcomes.get(last_call(record)[1], ())))
     return views
 
 

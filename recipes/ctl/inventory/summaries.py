@@ -23,9 +23,13 @@ def brief(value: bytes) -> str:
     >>> brief(b'{"a": 1,\n "b": 2}'), brief(b"\xff\x00")
     ('{"a": 1, "b": 2}', 'ff 00')
     """
-    text = as_text(value[:BRIEF_CHARS_MAX])
-    short = value[:BRIEF_BYTES_MAX].hex(" ") if text is None else readable(" ".join(text.split()))
-    return short + (" …" if len(value) > (BRIEF_CHARS_MAX if text is not None else BRIEF_BYTES_MAX) else "")
+    end = BRIEF_CHARS_MAX
+    # Do not cut a character in two, or the text would count as binary. A UTF-8 character has up to 3 further bytes.
+    while end < min(len(value), BRIEF_CHARS_MAX + 3) and value[end] & 0xC0 == 0x80:
+        end += 1
+    text = as_text(value[:end])
+    short = value[:BRIEF_BYTES_MAX].hex(" ") if text is None else readable(re.sub(r"[ \t\r\n]+", " ", text).strip(" "))
+    return short + (" …" if len(value) > (end if text is not None else BRIEF_BYTES_MAX) else "")
 
 
 def as_text(value: bytes) -> str | None:

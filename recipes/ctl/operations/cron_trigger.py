@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.client import Client
+from recipes.client.txn import ModRevision, Put
 from recipes.ctl.inventory.cron_jobs import read_cron_jobs, read_job_state, runs
 from recipes.ctl.inventory.cron_state import ACTIVE, UNKNOWN
 from recipes.ctl.inventory.names import names_below
 from recipes.ctl.inventory.stored_schedules import tasks_without_worker
-from recipes.errors import RecipeError
+from recipes.errors import ClientError, RecipeError
 from recipes.jobs.cron.active_runs import SKIPPED
 from recipes.jobs.cron.keys import CRON_WORKERS
-from recipes.jobs.cron.schedule import time_text
+from recipes.jobs.cron.schedule import manual_time_text, time_text
 from recipes.jobs.cron.trigger import request_run
+from recipes.jobs.schedules.record import ScheduleRecord
 from recipes.jobs.schedules.store import ScheduleStore
 
 
@@ -97,4 +100,19 @@ async def _enqueue(client: Client, task: str, name: str) -> Triggered:
         raise NotTriggeredError(f"task {task!r} has no worker: start a process that declares it")
     now = await store.now()
     job_id = await store.enqueue_extra(name, record.definition, now, manual=True)
-    return Triggered(time_text(now), "queued", f"task {task!r} was enqueued as job {job_id}", job_id=job_id)
+    message = f"task {task!r} was enqueued as job {job_id}"
+    try:
+        await _record_call(store, name, manual_time_text(now), job_id)
+    except (ClientError, ValueError):
+        # The call is enqueued. An error would invite the operator to run it a second time.
+        message += ", although the schedule will not list this call"
+    return Triggered(time_text(now), "queued", message, job_id=job_id)
+
+
+async def _record_call(store: ScheduleStore, name: str, time: str, job_id: str) -> None:
+    """Note a manual call in the schedule's record, so that listings show it. The scheduled times stay as they are."""
+    key = store.record_key(name)
+    while (item := await store.client.get(key)) is not None:
+        record = replace(ScheduleRecord.decode(item.value), manual_time=time, manual_job=job_id)
+        if await store.client.txn(when=[ModRevision(key) == item.mod_revision], then=[Put(key, record.encode())]):
+            return

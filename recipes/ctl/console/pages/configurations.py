@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from recipes._runtime.arguments import author
-from recipes.config.documents.document import format_of
 from recipes.config.documents.history import Action, ConfigVersion
 from recipes.config.documents.rollout import StagedRelease, describe_outdated, describe_reach
 from recipes.config.internals import kept_version
@@ -28,6 +27,7 @@ from recipes.ctl.console.pages.flags import read_flags, requested_change
 from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.ctl.console.urls import RequestError
+from recipes.ctl.inventory.config_form import recorded_form
 from recipes.ctl.inventory.configurations import below, locate
 from recipes.ctl.inventory.key_classifier import RecipeKind
 
@@ -49,7 +49,8 @@ async def show(ctx: RequestContext) -> Page:
         keys, pager = paged(ctx, below(ctx.namespace, names))
         listed = {"found": await locate(ctx.recipes, keys), "pager": pager, "is_looking": not live.tried.is_set()}
         return Page("configurations.html", "Configurations", listed, every=10.0 if live.tried.is_set() else 1.0)
-    store = store_of(ctx)
+    store = await store_of(ctx)
+    is_tree = store._format is None
     # The limit is doubled because one entry of the history can hold two versions.
     newer = min(ctx.query.number("newer"), 2 * HISTORY_VERSIONS)
     current, history, staged, refusals = await asyncio.gather(
@@ -77,7 +78,7 @@ async def show(ctx: RequestContext) -> Page:
         "pager": pager,
         "states": Counter(one.report.status.state for one in processes),
         "reader_notes": [
-            *notes_on(readers, key=key, is_tree=bool(ctx.query.text("tree")), namespace=ctx.namespace),
+            *notes_on(readers, key=key, is_tree=is_tree, namespace=ctx.namespace),
             *listing.notes,
         ],
         "lines": [] if staged is None else _canary_diff(store, current, staged),
@@ -98,7 +99,7 @@ async def show(ctx: RequestContext) -> Page:
         details["after"] = after
     readable_bases = [layer.store.key for layer in merged.layers[:-1] if not layer.is_denied]
     of_bases = (target for base in readable_bases for target in _follows_document(ctx, base))
-    return Page("configuration.html", key, details, (*follows(ctx, key), *of_bases))
+    return Page("configuration.html", key, details, (*follows(ctx, store), *of_bases))
 
 
 async def _history(store: ConfigStore, rows: int) -> list[ConfigVersion]:
@@ -151,35 +152,35 @@ async def _in_use(store: ConfigStore, refusals: Sequence[ConfigRefusal]) -> dict
     return {entry.version: pretty_print(store.show(entry)) for entry in kept if entry is not None}
 
 
-def follows(ctx: RequestContext, key: str) -> tuple[WatchTarget, ...]:
+def follows(ctx: RequestContext, store: ConfigStore) -> tuple[WatchTarget, ...]:
     """Return the watch targets for a configuration and its auxiliary keys."""
-    if ctx.query.text("tree"):
-        return ctx.below(f"{key}/"), ctx.below(f"{key}@")
-    return _follows_document(ctx, key)
+    if store._format is None:
+        return ctx.below(f"{store.key}/"), ctx.below(f"{store.key}@")
+    return _follows_document(ctx, store.key)
 
 
 def _follows_document(ctx: RequestContext, key: str) -> tuple[WatchTarget, ...]:
     return WatchTarget(ctx.below(key).key, prefix=False), ctx.below(f"{key}@")
 
 
-def store_of(ctx: RequestContext) -> ConfigStore:
-    """Return the store of the configuration named in the URL.
+async def store_of(ctx: RequestContext, warn: Callable[[str], None] = lambda _: None) -> InPlaceStore:
+    """Return the store of the configuration named in the URL. The URL's layout counts only if none is recorded.
 
     Raises:
         RequestError: The key is not a valid configuration key.
     """
     key = ctx.query.text("key")
-    is_tree = bool(ctx.query.text("tree"))
+    form = await recorded_form(ctx.recipes, key) if key else None
+    format, is_tree = (None, bool(ctx.query.text("tree"))) if form is None else (form.format, form.is_tree)
     try:
-        return ConfigStore(ctx.recipes, key, tree=is_tree, format=None if is_tree else format_of(key))
+        return InPlaceStore(ctx.recipes, key, format=format, tree=is_tree, warn=warn, dry_run=False)
     except ValueError as error:
         raise RequestError(str(error)) from None
 
 
 async def snapshot_of(ctx: RequestContext) -> InPlaceStore:
     """Return a store whose reads agree with each other, and whose next write fails if what they gave has changed."""
-    is_tree = bool(ctx.query.text("tree"))
-    store = InPlaceStore(ctx.recipes, store_of(ctx).key, format=None, tree=is_tree, warn=lambda _: None, dry_run=False)
+    store = await store_of(ctx)
     await store.snapshot()
     return store
 
@@ -194,29 +195,27 @@ def address_of(ctx: RequestContext, path: str = "/configurations", **more: int) 
     return ctx.link(path, key=ctx.query.text("key"), tree=ctx.query.text("tree"), **more)
 
 
-async def publish_result(ctx: RequestContext, version: int, done: str) -> Done:
-    """Return the success message, including any rejections by instances."""
-    refusals = await store_of(ctx).wait_refusals(version, seconds=REFUSAL_SECONDS)
+async def publish_result(ctx: RequestContext, store: InPlaceStore, version: int, done: str) -> Done:
+    """Return the message about a new version. It reports a failure if a process rejects the version."""
+    refusals = await store.wait_refusals(version, seconds=REFUSAL_SECONDS)
     text = f"{done} This is version {version}."
     if refusals:
         text += f" It was rejected by {many(len(refusals), 'process', 'processes')}: {refusals[0].reason}"
-    return Done(text, address_of(ctx))
+    return Done(text, address_of(ctx), has_failed=bool(refusals))
 
 
 async def change(ctx: RequestContext) -> Page | Done:
     """Change a feature flag, or promote or abort a canary rollout."""
-    store = store_of(ctx)
     if ctx.form.text("flag"):
+        warnings: list[str] = []
+        store = await store_of(ctx, warnings.append)
         field, value = requested_change(ctx.form)
         if ctx.form.text("flag") not in read_flags(await merged_view(store)):
             raise RequestError("This feature flag no longer exists.", 404)
         done = f"{field} to {json.dumps(value).removesuffix('.0')}"
-        warnings: list[str] = []
-        is_tree = bool(ctx.query.text("tree"))
-        editor = InPlaceStore(ctx.recipes, store.key, format=None, tree=is_tree, warn=warnings.append, dry_run=False)
-        version = await editor.update({field: value}, why=f"set {done}", who=who(ctx))
+        version = await store.update({field: value}, why=f"set {done}", who=who(ctx))
         caveats = "".join(f" Warning: {readable(warning)}." for warning in warnings)
-        return await publish_result(ctx, version, f"Set {readable(done)}.{caveats}")
+        return await publish_result(ctx, store, version, f"Set {readable(done)}.{caveats}")
     if ctx.form.text("do") in ("promote", "abort"):
         return await _end_rollout(ctx)
     raise RequestError("Missing or unknown action.")
@@ -226,22 +225,32 @@ async def _end_rollout(ctx: RequestContext) -> Page | Done:
     """Promote or abort the canary rollout that the user has seen."""
     store = await snapshot_of(ctx)
     staged = await store.staged()
+    address = address_of(ctx)
+    why = ctx.form.text("why").strip(" ")
     if staged is None:
-        return Done("The canary rollout had already ended. Nothing was changed.", address_of(ctx))
+        return Done("The canary rollout had already ended. Nothing was changed.", address, has_failed=True)
     if ctx.form.text("do") == "abort":
         if ctx.form.number("canary") != staged.version:
-            return Done("The canary rollout has changed, so it was not aborted. Check it again.", address_of(ctx))
-        await store.abort(who=who(ctx))
-        return Done("The canary rollout was aborted. Its instances return to the active version.", address_of(ctx))
+            return Done(
+                "The canary rollout has changed, so it was not aborted. Check it again.", address, has_failed=True
+            )
+        await store.abort(why=why, who=who(ctx))
+        return Done("The canary rollout was aborted. Its instances return to the active version.", address)
     current = await store.current()
     if outdated := _outdated(store, current, staged):
-        return Done(f"The canary rollout is unchanged. {outdated}", address_of(ctx))
+        return Done(f"The canary rollout is unchanged. {outdated}", address, has_failed=True)
+    consequence = f"Every instance applies version {staged.version}, by {readable(staged.who)}, almost immediately:"
+    if rejections := [one for one in await store.refusals() if one.version == staged.version]:
+        rejected = f"{many(len(rejections), 'process', 'processes')} rejected this version"
+        consequence = f"{rejected} ({readable(rejections[0].reason)}), so abort it instead. {consequence}"
     question = ask(
         ctx,
         f"Promote the canary rollout of {readable(store.key)} to all instances?",
-        f"Every instance applies version {staged.version}, by {readable(staged.who)}, almost immediately:",
-        button="Promote to all",
+        consequence,
+        button="Promote anyway" if rejections else "Promote to all",
         seen=str(staged.version),
         lines=_canary_diff(store, current, staged),
     )
-    return question or await publish_result(ctx, await store.promote(who=who(ctx)), "Promoted to all instances.")
+    if question is not None:
+        return question
+    return await publish_result(ctx, store, await store.promote(why=why, who=who(ctx)), "Promoted to all instances.")

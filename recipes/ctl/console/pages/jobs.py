@@ -47,8 +47,15 @@ async def with_previews(jobs: Sequence[ListedJob]) -> list[tuple[ListedJob, str]
     return [(job, "…" if value is None else values.brief(value)) for job, value in found]
 
 
+def _can_exist(job_id: str) -> bool:
+    """Return whether a job could have this id. A search for any other id finds nothing, which is no error."""
+    return "/" not in job_id
+
+
 async def _show_all_queues(ctx: RequestContext, job_id: str) -> Page:
-    jobs = await (locate_job(ctx.recipes, job_id) if job_id else running_jobs(ctx.recipes, ROWS_MAX))
+    jobs = []
+    if _can_exist(job_id):
+        jobs = await (locate_job(ctx.recipes, job_id) if job_id else running_jobs(ctx.recipes, ROWS_MAX))
     if job_id and len(jobs) == 1:
         return await _show_job(ctx, jobs[0].stored.store.name, job_id)
     details = {
@@ -86,7 +93,7 @@ async def _show_jobs(ctx: RequestContext, queue: str) -> Page:
 
 
 async def _show_job(ctx: RequestContext, queue: str, job_id: str) -> Page:
-    job = await read_job(ctx.recipes, queue, job_id)
+    job = await read_job(ctx.recipes, queue, job_id) if _can_exist(job_id) else None
     # The id may have been pasted with spaces around it. Strip them only now, because an id may contain such spaces.
     if job is None and job_id.strip() not in ("", job_id):
         return await _show_job(ctx, queue, job_id.strip())
@@ -122,4 +129,5 @@ async def change(ctx: RequestContext) -> Page | Done:
         if question is not None:
             return question
         result = await cancel_job(QueueStore(ctx.recipes, queue), job_id, created=created)
-    return Done(f"Job {job_id} {CANCEL_OUTCOMES[result]}.", ctx.link(PATH, queue=queue))
+    has_failed = result in (CancelResult.DEAD, CancelResult.NOT_FOUND)
+    return Done(f"Job {job_id} {CANCEL_OUTCOMES[result]}.", ctx.link(PATH, queue=queue), has_failed=has_failed)

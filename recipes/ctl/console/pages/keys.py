@@ -14,7 +14,7 @@ from recipes.ctl.console import diff, values
 from recipes.ctl.console.formatting import readable
 from recipes.ctl.console.request_context import Page, RequestContext, WatchTarget
 from recipes.ctl.console.revision_ages import written_when
-from recipes.ctl.console.versions import Version, read_versions
+from recipes.ctl.console.versions import Version, read_versions, readable_revision
 from recipes.ctl.inventory.access import own_user, permissions_of
 from recipes.ctl.inventory.secret_mask import SecretMask
 from recipes.ctl.inventory.tree import Entry, Level, read_level, read_level_with
@@ -32,8 +32,14 @@ async def show(ctx: RequestContext) -> Page:
     """Show the tree and the selected key or folder."""
     key = ctx.query.raw("key")
     below = ctx.query.raw("below") or key[: key.rfind(b"/") + 1]
-    levels = await _read_path(ctx, below, key)
-    shared = {"levels": levels, "key": key, "below": below, "steps": steps(key or below)}
+    levels, denied = await _read_path(ctx, below, key)
+    shared = {
+        "levels": levels,
+        "key": key,
+        "below": below,
+        "steps": steps(key or below),
+        "is_restricted": b"" in denied,
+    }
     if key:
         details = await _read_key(ctx, key)
         follows = (WatchTarget(key, prefix=False),)
@@ -55,11 +61,15 @@ def steps(key: bytes) -> list[tuple[bytes, bytes]]:
     return [(b"/".join(parts[: place + 1]) + b"/", part) for place, part in enumerate(parts)]
 
 
-async def _read_path(ctx: RequestContext, below: bytes, key: bytes) -> dict[bytes, Level]:
-    """Return the levels from the root down to a folder, by prefix, each paged to show the next path segment."""
+async def _read_path(ctx: RequestContext, below: bytes, key: bytes) -> tuple[dict[bytes, Level], set[bytes]]:
+    """Return the levels from the root down to a folder, by prefix, and the prefixes that the user may not list.
+
+    Each level is paged to show the next path segment.
+    """
     prefixes = list(dict.fromkeys([b"", *(prefix for prefix, _ in steps(below)), below]))
     inside = dict(zip(prefixes, [*prefixes[1:], key], strict=True))
     counted = ctx.monitor.counts_quickly
+    denied = set()
 
     async def read(prefix: bytes) -> Level:
         start = ctx.query.raw("from") if prefix == below else b""
@@ -70,9 +80,10 @@ async def _read_path(ctx: RequestContext, below: bytes, key: bytes) -> dict[byte
         except ClientError as error:
             if error.code != Code.PERMISSION_DENIED or (user := await own_user(ctx.kv)) is None:
                 raise
+        denied.add(prefix)
         return permitted_level(prefix, await permissions_of(ctx.kv, user))
 
-    return dict(zip(prefixes, await asyncio.gather(*map(read, prefixes)), strict=True))
+    return dict(zip(prefixes, await asyncio.gather(*map(read, prefixes)), strict=True)), denied
 
 
 def permitted_level(below: bytes, permissions: Sequence[Permission]) -> Level:
@@ -100,13 +111,14 @@ async def _read_key(ctx: RequestContext, key: bytes) -> dict[str, object]:
         read_versions(ctx.kv, key, revision=query.number("until") or found.revision),
         lease_left(ctx.kv, current.lease_id if current else 0),
     )
-    chosen = current if revision >= found.revision else await ctx.kv.get(key, revision=revision)
     old = query.number("old")
     new = query.number("new")
     before_deletions = [version.revision - 1 for version in versions.found if version.item is None]
     past = revision if revision < found.revision else 0
+    at = {one: await readable_revision(ctx.kv, key, one) for one in {past, old, new} - {0}}
+    chosen = await ctx.kv.get(key, revision=at[past]) if past else current
     mask = SecretMask()
-    await mask.read(ctx.kv, [key], [past, query.number("until"), old, new, *before_deletions])
+    await mask.read(ctx.kv, [key], [*at.values(), query.number("until"), *before_deletions])
     details: dict[str, object] = {
         "current": current,
         "item": chosen,
@@ -120,7 +132,7 @@ async def _read_key(ctx: RequestContext, key: bytes) -> dict[str, object]:
         "compared": None,
     }
     if old and new:
-        before, after = await asyncio.gather(ctx.kv.get(key, revision=old), ctx.kv.get(key, revision=new))
+        before, after = await asyncio.gather(ctx.kv.get(key, revision=at[old]), ctx.kv.get(key, revision=at[new]))
         sides = mask.render_change(key, before.value if before else None, after.value if after else None)
         details["compared"] = diff.compare_values(*sides)
         details["old"] = old

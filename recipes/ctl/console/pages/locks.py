@@ -14,11 +14,13 @@ from recipes.ctl.console.formatting import readable
 from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.revision_ages import ages
+from recipes.ctl.console.search import fold
 from recipes.ctl.console.urls import RequestError
 from recipes.ctl.inventory.catalog import Catalog
 from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.lock_holders import LockState, lock_states
 from recipes.ctl.inventory.locks import GETS_MAX, queues, read_queues
+from recipes.ctl.inventory.summaries import brief
 from recipes.service.keys import LEADERS
 
 POLL_SECONDS = 2.0
@@ -41,7 +43,7 @@ async def show(ctx: RequestContext) -> Page:
     live.check()
     found = _find(live.catalog, ctx.namespace)
     sought = ctx.query.text("find")
-    names = sorted(base for base in found if sought in base)
+    names = sorted(base for base in found if fold(sought) in fold(base))
     chosen, pager = paged(ctx, names)
     # A lock also waits for the locks nested under its name, so read those too, even if they are on another page.
     prefixes = tuple(f"{base}/" for base in chosen)
@@ -70,21 +72,21 @@ def _find(catalog: Catalog, namespace: str) -> dict[str, list[bytes]]:
     return found
 
 
-async def _remove_waiter(client: Client, name: str, key: bytes, token: int) -> str:
-    """Remove a contender unless it holds the lock by now, and describe the outcome."""
+async def _remove_waiter(client: Client, name: str, key: bytes, token: int) -> tuple[str, bool]:
+    """Remove a contender unless it holds the lock by now. Return the outcome in words, and whether it stays."""
     while True:
         found = await queues(client, f"{name}/")
         holders = [one for state in await lock_states(client, found) for one in state.holders]
         if any((to_bytes(one.key), one.token) == (key, token) for one in holders):
-            return "The waiter has acquired the lock meanwhile, so it was not removed."
+            return "The waiter has acquired the lock meanwhile, so it was not removed.", True
         # The waiter cannot acquire the lock while those ahead of it remain, so delete its key only on that condition.
         ahead = sorted((one.token, one.key) for queue in found for one in queue.contenders if one.token < token)
         stay = [CreateRevision(other) == created for created, other in ahead[-GETS_MAX:]]
         result = await client.txn(when=[CreateRevision(key) == token, *stay], then=[Delete(key)], otherwise=[Get(key)])
         if result.succeeded:
-            return "The waiter was removed, and its process is notified."
+            return "The waiter was removed, and its process is notified.", False
         if not any(item.create_revision == token for item in result.range(0)):
-            return "The waiter had already left."
+            return "The waiter had already left.", False
 
 
 async def change(ctx: RequestContext) -> Page | Done:
@@ -93,13 +95,22 @@ async def change(ctx: RequestContext) -> Page | Done:
     name = ctx.query.text("lock")
     if not token or not key.startswith(to_bytes(name)):
         raise RequestError("Missing or invalid holder or waiter.")
+    address = ctx.link("/locks", lock=to_bytes(name))
+    item = await ctx.recipes.get(key)
+    owner = "a process that has left"
+    if item is not None and item.create_revision == token:
+        owner = f"{brief(item.value) or 'an unnamed process'} (token {token})"
     if "waits" in ctx.form:
-        return Done(await _remove_waiter(ctx.recipes, name, key, token), ctx.link("/locks", lock=to_bytes(name)))
+        consequence = f"The waiter is {owner}. It is notified that it lost its place."
+        if question := ask(ctx, f"Remove a waiter of {readable(name)}?", consequence, button="Remove waiter"):
+            return question
+        text, stays = await _remove_waiter(ctx.recipes, name, key, token)
+        return Done(text, address, has_failed=stays)
     question = ask(
         ctx,
         f"Force-release {readable(name)}?",
-        "The holder is notified that it lost the lock, and the next waiter acquires it. Work in progress may "
-        "continue briefly: only writes guarded by its fencing token are rejected.",
+        f"The holder is {owner}. It is notified that it lost the lock, and the next waiter acquires it. Work in "
+        "progress may continue briefly: only writes guarded by its fencing token are rejected.",
         button="Force release",
         name=name,
     )
@@ -107,4 +118,4 @@ async def change(ctx: RequestContext) -> Page | Done:
         return question
     taken = await ctx.recipes.txn(when=[CreateRevision(key) == token], then=[Delete(key)])
     text = f"Released {readable(name)}." if taken else f"{readable(name)} was already released."
-    return Done(text, ctx.link("/locks", lock=to_bytes(name)))
+    return Done(text, address)

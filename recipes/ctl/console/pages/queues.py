@@ -14,10 +14,12 @@ from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.revision_ages import ages
 from recipes.ctl.console.urls import RequestError
 from recipes.ctl.inventory.alerts.queue_causes import causes, last_error, retrying
+from recipes.ctl.inventory.jobs import read_job
 from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.leases import lease_ttls
 from recipes.ctl.inventory.queue_activity import read_states
 from recipes.ctl.inventory.queues import claims, queue_names
+from recipes.ctl.inventory.summaries import brief
 from recipes.ctl.operations.jobs import discard_dead, run_retries_now
 from recipes.jobs.queue.keys import DEAD, QUEUES
 from recipes.jobs.queue.listing import read_page
@@ -90,7 +92,7 @@ async def change(ctx: RequestContext) -> Page | Done:
     if "retry" in form:
         item = form.text("retry")
         count = await queue.retry(*([item] if item else []))
-        return Done(f"{many(count, 'item')} requeued in {readable(name)}.", address)
+        return Done(f"{many(count, 'item')} requeued in {readable(name)}.", address, has_failed=not count)
     wanted = form.text("drop")
     store = QueueStore(ctx.recipes, name)
     # Drop only the dead letters that existed when the confirmation was shown. Asking again whenever a new one arrives
@@ -98,10 +100,16 @@ async def change(ctx: RequestContext) -> Page | Done:
     dead = await ctx.recipes.range(store.base + DEAD, prefix=True, count_only=True)
     to_type = "" if wanted else name
     until = form.number(SEEN) if is_confirmed(ctx, to_type) else dead.revision
+    consequence = "It is deleted permanently." if wanted else f"This deletes {many(dead.count, 'item')} permanently."
+    with valid_arguments():
+        if wanted and (job := await read_job(ctx.recipes, name, wanted)) is not None:
+            consequence += f" Its value is: {brief(job.stored.item.value)}"
     question = ask(
         ctx,
-        "Drop this item?" if wanted else f"Drop all dead letters of {readable(name)}?",
-        "It is deleted permanently." if wanted else f"This deletes {many(dead.count, 'item')} permanently.",
+        f"Drop the item {readable(wanted)} of {readable(name)}?"
+        if wanted
+        else f"Drop all dead letters of {readable(name)}?",
+        consequence,
         button="Drop it" if wanted else "Drop them",
         name=to_type,
         seen=str(until),
@@ -109,4 +117,4 @@ async def change(ctx: RequestContext) -> Page | Done:
     if question is not None:
         return question
     count = await discard_dead(store, wanted, until=until)
-    return Done(f"{many(count, 'item')} dropped.", address)
+    return Done(f"{many(count, 'item')} dropped.", address, has_failed=not count)

@@ -24,7 +24,9 @@ async def show(ctx: RequestContext) -> Page:
         others = [] if listed else await elsewhere(ctx, RecipeKind.SERVICE)
         rows, pager = paged(ctx, listed)
         values = {"services": rows, "pager": pager, "instances": sum(one.instances for one in listed)}
-        return Page("services.html", "Services", {**values, "elsewhere": others}, (ctx.below(SERVICES),))
+        return Page(
+            "services.html", "Services", {**values, "elsewhere": others}, (ctx.below(SERVICES), ctx.below(WORKERS))
+        )
     with valid_arguments():
         found = await instances(ctx.recipes, name)
     shown, pager = paged(ctx, found)
@@ -62,5 +64,9 @@ async def change(ctx: RequestContext) -> Page | Done:
     except LookupError as error:
         raise RequestError(f"{error.args[0]}.", 404) from None
     shown = readable(instance_id)
-    text = f"{shown} {_DONE[status]}." if has_complied else f"{shown} did not confirm the request: it may be stalled."
-    return Done(text, ctx.link("/services", service=name))
+    address = ctx.link("/services", service=name)
+    if not has_complied:
+        return Done(f"{shown} did not confirm the request: it may be stalled.", address, has_failed=True)
+    if status is Status.UP and await ctx.recipes.get(f"{SERVICES}{name}/{instance_id}") is None:
+        return Done(f"{shown} is not running. If it starts again, it gets requests.", address)
+    return Done(f"{shown} {_DONE[status]}.", address)

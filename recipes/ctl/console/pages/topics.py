@@ -16,7 +16,7 @@ from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.alerts.group_causes import group_cause, oldest_age, retention_notice
 from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.topics import read_groups, read_policy, read_topic, topic_names
-from recipes.pubsub.consumer_group.admin.steering import pause_group, resume_group, skip_message
+from recipes.pubsub.consumer_group.admin.steering import SkipOutcome, pause_group, resume_group, skip_message
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
 from recipes.pubsub.keys import CONSUMER_GROUPS, TOPICS, TopicKeys
 from recipes.pubsub.subscriber import to_message
@@ -72,6 +72,7 @@ async def change(ctx: RequestContext) -> Done | Page:
     name = ctx.query.text("topic")
     group = ctx.form.text("group")
     keys = TopicKeys(name)
+    has_failed = False
     with valid_arguments():
         if ctx.form.text("do") == "pause":
             await pause_group(ctx.recipes, keys, group, who(ctx))
@@ -83,11 +84,16 @@ async def change(ctx: RequestContext) -> Done | Page:
             text = f"Resumed {group}."
         elif message_id := ctx.form.text("skip"):
             consequence = "It becomes a dead letter, and the later messages of its key are handled without it."
-            if page := ask(ctx, readable(f"Skip message {message_id}?"), consequence, button="Skip"):
+            if page := ask(
+                ctx, readable(f"Skip message {message_id} in the group {group}?"), consequence, button="Skip"
+            ):
                 return page
             skipped = await skip_message(ctx.recipes, keys, group, message_id)
             text = f"Message {skipped.id} {skipped.outcome.value}."
+            has_failed = skipped.outcome is SkipOutcome.HANDLED
         else:
             ids = filter(None, [ctx.form.text("retry")])
-            text = f"{many(await Topic(ctx.recipes, name).consume(group).retry(*ids), 'message')} requeued for {group}."
-    return Done(readable(text), ctx.link("/topics", topic=name))
+            count = await Topic(ctx.recipes, name).consume(group).retry(*ids)
+            text = f"{many(count, 'message')} requeued for {group}."
+            has_failed = not count
+    return Done(readable(text), ctx.link("/topics", topic=name), has_failed=has_failed)

@@ -121,13 +121,13 @@ async def change(ctx: RequestContext) -> Page | Done:
 def _needed(ctx: RequestContext, field: str, what: str) -> str:
     """Return a field as it was typed. Spaces can be part of a password, and of an existing name."""
     text = ctx.form.text(field)
-    if not text.strip():
+    if not text.strip(" "):
         raise RequestError(f"Enter {what}.")
     return text
 
 
 async def _add_user(ctx: RequestContext) -> Page | Done:
-    name = _needed(ctx, "user", "a user name").strip()
+    name = _needed(ctx, "user", "a user name").strip(" ")
     password = ctx.form.text("password") or None
     # Check this now. It cannot be checked when authentication is enabled, because the cluster does not reveal whether a
     # user has a password.
@@ -167,12 +167,15 @@ async def _give_role(ctx: RequestContext) -> Page | Done:
 
 async def _take_role(ctx: RequestContext) -> Page | Done:
     name, role = _needed(ctx, "user", "the user's name"), _needed(ctx, "role", "a role")
+    text = "The user loses every permission that only this role granted."
+    if question := ask(ctx, f"Revoke the role {readable(role)} from {readable(name)}?", text, button="Revoke role"):
+        return question
     await ctx.kv.auth.revoke_role(name, role)
     return Done(f"Revoked the role {readable(role)} from {readable(name)}.", ctx.link("/users", user=name))
 
 
 async def _add_role(ctx: RequestContext) -> Page | Done:
-    role = _needed(ctx, "role", "a role name").strip()
+    role = _needed(ctx, "role", "a role name").strip(" ")
     await ctx.kv.auth.add_role(role)
     return Done(f"Added the role {readable(role)}. Now grant it permissions.", ctx.link("/users"))
 
@@ -208,6 +211,18 @@ async def _allow(ctx: RequestContext) -> Page | Done:
 
 async def _forbid(ctx: RequestContext) -> Page | Done:
     role, key, end = _needed(ctx, "role", "a role"), ctx.form.raw("key"), ctx.form.raw("end")
+    granted = [one for one in await ctx.kv.auth.permissions(role) if (one.key, one.range_end) == (key, end)]
+    if not granted:
+        raise RequestError(f"The role {readable(role)} no longer has this permission.", 409)
+    question = ask(
+        ctx,
+        f"Revoke a permission from the role {readable(role)}?",
+        f"This role will no longer let its users {describe(granted[0])}.",
+        button="Revoke",
+        seen=granted[0].access,
+    )
+    if question is not None:
+        return question
     await ctx.kv.auth.revoke_permission(role, key, range_end=end or None)
     return Done(f"Revoked the permission from the role {readable(role)}.", ctx.link("/users"))
 

@@ -39,7 +39,8 @@ function take(change) {
     if (region) morphRegion(region, fresh);
     main().dataset.digest = "old"; // the digest of the loaded page is now stale
   }
-  if (change.connected === false) warn("The console is unreachable. This page is out of date.");
+  if (change.signedOut) warn("Your session has ended, so this page is out of date. Reload it to sign in again.");
+  else if (change.connected === false) warn("The console is unreachable. This page is out of date.");
   else if (change.problem) warn(`This page is out of date: ${change.problem}`);
   else warn("");
   settle();
@@ -60,12 +61,16 @@ async function visit(address, { push = true, top = 0 } = {}) {
   const { signal } = (loading = new AbortController());
   try {
     const answer = await fetch(address, { signal });
-    if (!answer.headers.get("Content-Type")?.startsWith("text/html")) throw new TypeError("no page");
+    if (!answer.headers.get("Content-Type")?.startsWith("text/html")) {
+      answer.body?.cancel();
+      throw new TypeError("no page");
+    }
     const fresh = parse(await answer.text());
     const held = document.activeElement;
-    if (push && answer.url !== location.href) {
+    const target = answer.url + new URL(address).hash; // a response's URL has no fragment
+    if (push && target !== location.href) {
       history.replaceState({ top: scrollY }, "");
-      history.pushState(null, "", answer.url);
+      history.pushState(null, "", target);
     }
     document.title = fresh.title;
     document.body.dataset.who = fresh.body.dataset.who;

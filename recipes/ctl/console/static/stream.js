@@ -35,11 +35,22 @@ export class Stream {
     const query = new URLSearchParams([...views].map(([view, digest]) => ["view", `${digest}:${view}`]));
     this.source = new EventSource(new URL(`../events?${query}`, import.meta.url));
     this.source.onopen = () => this.all({ connected: true });
-    this.source.onerror = () => this.all({ connected: false });
+    this.source.onerror = () => this.explain(this.source);
     this.source.onmessage = ({ data }) => {
       const change = JSON.parse(data);
+      if (change.signedOut) {
+        this.source.close();
+        this.all(change);
+      }
       for (const [tell, look] of this.readers) if (look.view === change.view) tell(change);
     };
+  }
+
+  // A stream that was refused is closed for good, and does not reveal the status of the response. So ask again.
+  async explain(source) {
+    const isRefused = source.readyState === EventSource.CLOSED;
+    const answer = isRefused && (await fetch(source.url, { method: "HEAD" }).catch(() => null));
+    if (source === this.source) this.all(answer?.status === 401 ? { signedOut: true } : { connected: false });
   }
 
   all(message) {

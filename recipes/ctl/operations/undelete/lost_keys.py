@@ -10,17 +10,19 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from kvserver.errors import Code
+from kvserver.proto.conventions import EVERY_KEY
 from kvserver.proto.kv_pb2 import Event, KeyValue
 from kvserver.proto.rpc_pb2 import WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse
 from kvserver.wire.errors import GrpcError
 from recipes.client.client import Client
 from recipes.client.key_ranges import resolve
 from recipes.client.transport.rpc import MessageStream
+from recipes.ctl.inventory.scanning import KeyRange
 from recipes.ctl.operations.undelete.recipe_keys import is_bookkeeping, is_routine
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, UnavailableError
 
@@ -70,7 +72,7 @@ async def newest_revision(client: Client, prefix: bytes) -> int:
 
 
 async def losses_backwards(
-    client: Client, prefix: bytes, first: int, last: int, *, overwrites: bool
+    client: Client, prefix: bytes, first: int, last: int, *, overwrites: bool, spans: Sequence[KeyRange] = ()
 ) -> AsyncGenerator[tuple[list[Loss], int], None]:
     """Yield the losses from revision ``last`` down to ``first`` in batches, each with the revision reached.
 
@@ -84,7 +86,7 @@ async def losses_backwards(
     while last >= first:
         start = max(first, last - window + 1)
         try:
-            found = await read_losses(client, prefix, start, last, overwrites=overwrites)
+            found = await read_losses(client, prefix, start, last, overwrites=overwrites, spans=spans)
         except CompactedError as error:
             if error.compact_revision < start:
                 raise
@@ -96,8 +98,12 @@ async def losses_backwards(
         raise compacted
 
 
-async def read_losses(client: Client, prefix: bytes, first: int, last: int, *, overwrites: bool = True) -> list[Loss]:
+async def read_losses(
+    client: Client, prefix: bytes, first: int, last: int, *, overwrites: bool = True, spans: Sequence[KeyRange] = ()
+) -> list[Loss]:
     """Return the losses from revision ``first`` to ``last``, oldest first.
+
+    With ``spans``, only those parts of the prefix are read.
 
     Raises:
         CompactedError: The values before ``first`` are compacted.
@@ -105,7 +111,7 @@ async def read_losses(client: Client, prefix: bytes, first: int, last: int, *, o
     deleted: dict[int, list[KeyValue]] = defaultdict(list)
     overwritten: dict[int, list[KeyValue]] = defaultdict(list)
     by_recipes: set[int] = set()
-    async with aclosing(replay(client, prefix, first, last)) as events:
+    async with aclosing(_replay_each(client, spans or [resolve(b"", prefix, prefix=True)], first, last)) as events:
         async for event in events:
             is_deletion, revision = event.type == Event.DELETE, event.kv.mod_revision
             if not is_deletion and is_bookkeeping(event.kv.key):
@@ -120,12 +126,15 @@ async def read_losses(client: Client, prefix: bytes, first: int, last: int, *, o
     return [Loss(each, deleted[each], overwritten[each], each in by_recipes) for each in revisions]
 
 
-async def replay(
-    client: Client, prefix: bytes, first: int, last: int, *, is_key: bool = False
-) -> AsyncGenerator[Event, None]:
-    """Yield the events from revision ``first`` to ``last``, which the store must have reached.
+async def _replay_each(client: Client, spans: Sequence[KeyRange], first: int, last: int) -> AsyncGenerator[Event, None]:
+    for span in spans:
+        async with aclosing(replay(client, span, first, last)) as events:
+            async for event in events:
+                yield event
 
-    With ``is_key``, the prefix is a single key.
+
+async def replay(client: Client, span: KeyRange, first: int, last: int) -> AsyncGenerator[Event, None]:
+    """Yield the events of a range from revision ``first`` to ``last``, which the store must have reached.
 
     Raises:
         CompactedError: The values before ``first`` are compacted.
@@ -134,7 +143,7 @@ async def replay(
     if last < max(first, 2):
         return
     asks = reports_progress((await client.maintenance.status()).version)
-    key, end = resolve(b"", prefix if asks else b"", prefix=not (asks and is_key))
+    key, end = span if asks else resolve(b"", b"", prefix=True)
     # Start one revision earlier, so that the server rejects the watch if the previous values are compacted.
     create = WatchCreateRequest(key=key, range_end=end, start_revision=max(1, first - 1), prev_kv=True)
     stream = await client.rpc.watch()
@@ -162,8 +171,7 @@ async def replay(
                 why = "" if asks else "; before etcd 3.5.13 the history is read with a watch of all keys"
                 raise ClientError(Code.PERMISSION_DENIED if is_denied else Code.CANCELLED, response.cancel_reason + why)
             for event in response.events:
-                is_wanted = event.kv.key == prefix if is_key else event.kv.key.startswith(prefix)
-                if first <= event.kv.mod_revision <= last and is_wanted:
+                if first <= event.kv.mod_revision <= last and is_in(event.kv.key, span):
                     yield event
             reached = response.events[-1].kv.mod_revision if response.events else response.header.revision
             if reached >= last and not response.created:
@@ -172,6 +180,12 @@ async def replay(
     finally:
         receiving.cancel()
         stream.cancel()
+
+
+def is_in(key: bytes, span: KeyRange) -> bool:
+    """Return whether a range contains a key. A range without an end is a single key."""
+    start, end = span
+    return key == start or (start < key and (end == EVERY_KEY or key < end))
 
 
 def _send(stream: MessageStream[WatchRequest, WatchResponse], request: WatchRequest) -> None:

@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 from kvserver.errors import Code
 from kvserver.proto.times_pb2 import Bracket, LocateRequest, LocateResponse, Sighting
 from recipes.client.client import Client, client_for
+from recipes.client.key_ranges import resolve
 from recipes.ctl.operations.undelete.lost_keys import replay
 from recipes.errors import ClientError, DeadlineExceededError, UnavailableError
 
@@ -114,7 +115,8 @@ async def sighting_at(client: Client, prefix: bytes, moment: float, located: Loc
     later = located.of_moment[-1].later
     if not earlier.revision:
         raise LookupError(f"the server's recorded times start at {_describe(later)}")
-    async with aclosing(replay(client, prefix, earlier.revision + 1, later.revision)) as events:
+    span = resolve(b"", prefix, prefix=True)
+    async with aclosing(replay(client, span, earlier.revision + 1, later.revision)) as events:
         if await anext(events, None) is None:
             return Sighting(unix_ms=int(moment * 1000), revision=earlier.revision)
     if moment * 1000 - earlier.unix_ms > SIGHTING_AGE_MS_MAX:

@@ -180,7 +180,7 @@ async def test_config_set_writes_typed_fields_and_config_get_hides_secrets(
     async with HotConfig(kv, "c.yaml", model=Shop) as config:
         await schema_of(kv, "c.yaml")
         _, err = await both_outputs("config", "set", "c.yaml", "release=1.10", "ports.1=3", "beta.percent=5", *options)
-        assert err.startswith("warning: comments are not preserved")
+        assert (err, "# rotate" in (await kv.get("c.yaml")).text) == ("", True)
         now = await config.wait_for(lambda shop: shop.release == "1.10", timeout=SECONDS)
     assert now == Shop(release="1.10", ports=[1, 3], token=pydantic.SecretStr("s3cret"), beta=Flag(False, 5, ["qa"]))
     assert "at most 100" in await kvctl("config", "set", "c.yaml", "beta.percent=101", code=1)

@@ -21,6 +21,7 @@ from recipes.testing import EmbeddedNode
 from tests.kvserver.web.proxies import NGINX, installed
 from tests.recipes.ctl.console import browser as browsers
 from tests.recipes.ctl.console.browser import DESKTOP, PHONE, Browser
+from tests.support.certificates import TestAuthority
 from tests.support.processes import ServerProcess
 from tests.support.waiting import until
 
@@ -29,7 +30,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_su
 
 @pytest.fixture(scope="module")
 def _shared_browser() -> Iterator[Browser]:
-    with browsers.start() as started:
+    # The proxy's certificate comes from an authority that exists only for the test.
+    with browsers.start("--ignore-certificate-errors") as started:
         yield started
 
 
@@ -56,14 +58,19 @@ def running_console(endpoint: str, *flags: str) -> Iterator[str]:
             process.terminate()
 
 
-@pytest.fixture(scope="module")
-def console() -> Iterator[Console]:
-    """Starts ``kvctl console`` for a server, once for each; answers its address."""
+@pytest.fixture(scope="module", params=["direct", pytest.param("tls-nginx", marks=pytest.mark.release)])
+def console(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Console]:
+    """Starts ``kvctl console`` for a server, once for each; answers its address, or that of a TLS proxy before it."""
     with ExitStack() as stack:
 
         @cache
         def start(endpoint: str) -> str:
-            return stack.enter_context(running_console(endpoint, "--public")).rstrip("/")
+            url = stack.enter_context(running_console(endpoint, "--public")).rstrip("/")
+            if request.param == "direct":
+                return url
+            program = installed("nginx") or pytest.skip("nginx is not installed")
+            proxy = DocumentedNginx(program, url, TestAuthority(tmp_path_factory.mktemp("tls")))
+            return f"{stack.enter_context(proxy).client_url}/console"
 
         yield start
 
@@ -333,14 +340,18 @@ def test_console_alerts_once_for_a_rejection_and_lists_the_process(
 class DocumentedNginx(ServerProcess):
     """nginx before a console, with the lines of the manual."""
 
-    def __init__(self, program: str, console: str) -> None:
+    def __init__(self, program: str, console: str, authority: TestAuthority | None = None) -> None:
         super().__init__()
+        tls = ""
+        if authority is not None:
+            self.context, pair = authority.context(), authority.server()
+            tls = f" ssl; ssl_certificate {pair.cert}; ssl_certificate_key {pair.key}"
         manual = (Path(__file__).parents[4] / "docs/console.md").read_text()
         (location,) = re.findall(r"```nginx\n(.*?)```", manual, re.DOTALL)
         self.data_dir.mkdir()
         (self.data_dir / "conf").write_text(
             NGINX.partition("listen")[0].format(home=self.data_dir)
-            + f"listen {self.endpoint}; location /health {{ return 200; }} location / {{ return 404; }}"
+            + f"listen {self.endpoint}{tls}; location /health {{ return 200; }} location / {{ return 404; }}"
             + location.replace("http://127.0.0.1:8379", console)
             + "}}"
         )

@@ -51,7 +51,7 @@ async def test_console_adds_and_removes_a_cluster_member(root: FormClient) -> No
     assert "--initial-cluster-state existing" in root.text
     await root.get("/members")
     assert "not started yet" in root.text
-    form = next(form for form in root.forms("/members") if f"{form.fields.get('member')} unreachable" in root.text)
+    form = next(form for form in root.forms("/members") if f"{form.fields.get('member')} not started" in root.text)
     await root.send(form, do="remove")
     assert "from the cluster?" in root.text
     await root.send(root.form("/members"), sure="m1")

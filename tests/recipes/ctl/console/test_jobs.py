@@ -38,7 +38,7 @@ async def test_console_paginates_jobs_and_filters_them_by_state(kv: Client, ann:
     await ann.get(next(link for link in ann.links("/queues/jobs") if "state=delayed" in link))
     assert ("a reminder" in ann.text, "the last letter" in ann.text) == (True, False)
 
-    for arguments in ("queue=mail&state=failed", "queue=mail&after=7", "queue=mail&id=a/b", "queue=a/b"):
+    for arguments in ("queue=mail&state=failed", "queue=mail&after=7", "queue=a/b"):
         await ann.get(f"/queues/jobs?{arguments}")
         assert ann.status == 400
 

@@ -120,8 +120,8 @@ async def test_console_restores_an_old_version_of_a_deleted_key(kv: Client, ann:
     assert "deleted" in page
     await ann.get(f"/keys?key={top}app&revision={first.revision}")
     assert "Restore this version" in ann.text
-    await ann.get(f"/keys/edit?key={top}app&back={first.revision}")
-    await ann.send(ann.form("/keys/edit"), step="write")
+    await ann.get(ann.link("/keys/restore"))
+    await ann.press("Write")
     assert (await kv.get("app")).text == "one"  # type: ignore[union-attr]
 
 

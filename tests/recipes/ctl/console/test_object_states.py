@@ -94,7 +94,8 @@ async def test_no_link_or_form_fails_in_any_state(own_node: EmbeddedNode, visito
     addresses = [f"{path}?key={key}" for key in keys for path in ("/configurations", "/keys", "/keys/edit")]
     addresses += ["/configurations?key=app-tree&tree=yes", "/queues/jobs?queue=app&id=app", "/topics?topic=app"]
     labels = await crawl(visitor, addresses)
-    assert {"Preview changes", "Continue editing", "Write" if value is None else "Delete"} <= labels
+    last = {"absent": "Write anyway", "deleted": "Write"}.get(state, "Delete")
+    assert {"Preview changes", "Continue editing", last} <= labels
 
 
 @pytest.mark.parametrize("name", ["missing", "a/../b/", " ", "\0"])

@@ -465,17 +465,18 @@ async def test_config_pages_say_what_only_a_validator_can_decide(kv: Client, ann
     assert "would reject" not in ann.text
 
 
-async def test_config_page_warns_that_a_flag_is_in_the_layout_that_no_process_reads(
+async def test_config_page_switches_a_flag_in_the_layout_that_the_processes_read(
     kv: Client, ann: FormClient, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.ctl.console.pages.configurations.REFUSAL_SECONDS", 0.001)
     await kv.put("app", '{"size": 2}')
     async with HotConfig(kv, "app", model=Flags, default=Flags(), tree=True) as config:
         await eventually(config.store.schema)
-    assert "Note: the process that started last reads app as a tree" in await look("/configurations", key="app")
+    await look("/configurations", key="app")
     switch, *_ = ann.forms("/configurations")
     await ann.send(switch)
-    assert "Warning: the process that started last reads app as a tree" in ann.text
+    assert (await kv.get("app")).text == '{"size": 2}'
+    assert await kv.range("app/", prefix=True)
 
 
 async def test_console_publishes_stages_and_rolls_back_a_config(kv: Client, ann: FormClient, look: Open) -> None:
@@ -508,9 +509,10 @@ async def test_console_publishes_stages_and_rolls_back_a_config(kv: Client, ann:
         await store.stage('{"size": 4}', labels={"zone": "a"})
         await config.wait_for(lambda now: now["size"] == 4, timeout=SECONDS)
         assert "ends the canary rollout" in await look("/configurations/publish", key="config/app", back=str(first))
+        assert f'name="why" value="back to version {first}"' in ann.body
         await ann.send(ann.form("/configurations/publish"), step="publish")
         await config.wait_for(lambda now: now["size"] == 1, timeout=SECONDS)
-        assert f"back to version {first}" in await look("/configurations", key="config/app")
+        assert f"back to {first}" in await look("/configurations", key="config/app")
 
 
 async def test_worker_pages_show_the_versions_of_the_service_and_of_the_library(

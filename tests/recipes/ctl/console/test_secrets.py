@@ -166,7 +166,7 @@ async def test_config_secret_appears_in_no_kvctl_output_console_page_or_log(
             await operator.page(path, key=namespace + item.key)
     stored_at = namespace + (f"{key}/db/password" if tree else key)
     assert "<secret, changed>" in await operator.page("/keys", key=stored_at, old=first, new=rejected)
-    assert "Show secrets" in await operator.page("/keys/edit", key=stored_at, back=first)
+    assert "Restore" in await operator.page("/keys/restore", key=stored_at, revision=first)
     for wanted, is_found in (("password", True), (PASSWORD[:-1], False)):
         await operator.page("/search", **{"for": wanted}, below=namespace)
         assert bool(operator.person.links("/keys?key=")) == is_found

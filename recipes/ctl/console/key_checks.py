@@ -1,0 +1,95 @@
+"""Checks a new value of one key. A key that belongs to a configuration gets the checks of that configuration."""
+
+from __future__ import annotations
+
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes, to_text
+from recipes.config.documents.document import DocumentFormat, any_text, format_of, nest, read_document, write_document
+from recipes.config.json_schema.editing import UNDECIDED
+from recipes.config.json_schema.schema import SchemaReport
+from recipes.config.tools.command_store import CommandStore
+from recipes.ctl.console import values
+from recipes.ctl.inventory.access import if_permitted
+from recipes.ctl.inventory.config_form import recorded_form
+from recipes.ctl.inventory.secret_mask import SecretMask
+from recipes.ctl.inventory.summaries import as_text
+from recipes.ctl.operations.config_checks import check_document
+from recipes.errors import ConfigInvalidError
+
+
+class KeyChecks:
+    """The checks for the values of one key.
+
+    Attributes:
+        format: The format in which the key's value would be parsed.
+    """
+
+    def __init__(self, key: bytes, store: CommandStore | None) -> None:
+        self._key = key
+        self._store = store
+        self.format: DocumentFormat = (store and store._format) or format_of(to_text(key))
+
+    @classmethod
+    async def read(cls, client: Client, key: bytes, mask: SecretMask) -> KeyChecks:
+        """Find the configuration whose document, or one of whose fields, a key holds. The mask has read the key."""
+        for owner in (owner for owner in mask.owners(key) if owner and not owner.endswith("/")):
+            form = await recorded_form(client, owner)
+            if form is None:
+                continue
+            if key.startswith(to_bytes(f"{owner}/")) if form.is_tree else key == to_bytes(owner):
+                store = CommandStore(
+                    client, owner, format=form.format, tree=form.is_tree, warn=lambda _: None, dry_run=True
+                )
+                return cls(key, store)
+        return cls(key, None)
+
+    async def refuse_accidents(self, new: bytes) -> None:
+        """Apply the checks that ``kvctl config`` and the configuration's editor apply.
+
+        Raises:
+            ConfigInvalidError: The value would destroy settings.
+        """
+        if self._store is not None:
+            # A role may cover a document without the keys beside it, which the checks read.
+            await if_permitted(self._check(self._store, new), None)
+
+    async def _check(self, store: CommandStore, new: bytes) -> None:
+        old = await store.snapshot()
+        await check_document(store, old, await self._document(store, new))
+
+    async def warnings(self, old: bytes | None, new: bytes) -> list[str]:
+        """Return the reasons why programs may not accept a value."""
+        store = self._store
+        is_document = store is not None and store._format is not None
+        # "json" is also the format of any key without an extension, so there it applies only if the old value was JSON.
+        has_format = self.format != "json" or values.show(old or b"", self._key).kind == "JSON"
+        if is_document or (has_format and as_text(new) is not None):
+            try:
+                read_document(any_text(new), self.format)
+            except ValueError as error:
+                return [f"The value is no longer valid {self.format.upper()}: {error}."]
+        return [] if store is None else await if_permitted(self._schema_warnings(store, new), [])
+
+    async def _schema_warnings(self, store: CommandStore, new: bytes) -> list[str]:
+        try:
+            return schema_warnings(await store.check(await self._document(store, new)))
+        except ConfigInvalidError as error:
+            return [f"The value was not checked against the schema: {error}."]
+
+    async def _document(self, store: CommandStore, new: bytes) -> str:
+        """Return the configuration's document as it is after the key has got a value."""
+        if store._format is not None:
+            return any_text(new)
+        fields = store._raw_of(await store._read(None)) | {self._key.removeprefix(store._head): new}
+        return write_document(nest(fields, is_strict=False), "json")
+
+
+def schema_warnings(report: SchemaReport) -> list[str]:
+    """Return the warnings in a schema report."""
+    unknown = [
+        f"Unknown field {name}" + (f": did you mean {meant}?" if meant else ".")
+        for name, meant in report.unknown_fields.items()
+    ]
+    repeated = [f"Duplicate field {name}: the last value wins." for name in report.repeated_fields]
+    errors = [f"Applications would reject it: {problem}." for problem in report.problems]
+    return [*errors, *unknown, *repeated, *(f"{advice} ({UNDECIDED})." for advice in report.advice)]

@@ -1,0 +1,85 @@
+"""The checks that every write of a configuration passes: those of ``kvctl config``, and of both console editors."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import cast
+
+from kvserver.system.textfile import BOM
+from recipes.client.types import Json
+from recipes.config.documents.document import HIDDEN, Path, read_document, walk, write_document
+from recipes.config.documents.history import ConfigVersion
+from recipes.config.internals import check_presets
+from recipes.config.json_schema.bases import merge
+from recipes.config.json_schema.schema import properties_at
+from recipes.config.model.presets import omitted_presets, presets_of, shared_default
+from recipes.config.tools.command_store import CommandStore
+from recipes.errors import ConfigInvalidError
+
+PROGRAM_VALUE = "<value in the program>"
+"""Stands for a value that a program declares. Programs do not store those, because they may be secret."""
+
+
+async def check_document(store: CommandStore, old: ConfigVersion | None, document: str) -> None:
+    """Refuse a whole document that would destroy settings by accident. The store must have a snapshot.
+
+    Raises:
+        ConfigInvalidError: It has a placeholder, is empty, or would reset the values that a program declares.
+    """
+    try:
+        plain = read_document(document.removeprefix(BOM), store._format or "json")
+    except ValueError:
+        # Leave this to the caller, because only some writers refuse a document that cannot be parsed.
+        check_not_emptied(old, document)
+        return
+    check_values(store, {(): plain})
+    check_not_emptied(old, document)
+    await check_presets(store, document)
+
+
+def check_not_emptied(old: ConfigVersion | None, document: str) -> None:
+    """Refuse what a failed template, a truncated file or a slip in an editor leaves: nothing, or only a header."""
+    if old is not None and _is_empty(document) and not _is_empty(old.document):
+        raise _refusal("the document is empty, which would reset every field: use --unchecked to store it anyway")
+
+
+def check_values(store: CommandStore, values: Mapping[Path, Json]) -> None:
+    """Refuse the placeholders that the tools show in place of values. The store must have a snapshot."""
+    if names := ", ".join(store.placeholders(values)):
+        raise _refusal(
+            f"the placeholder {HIDDEN} would replace the secret in {names}: enter the real value, which "
+            "'config get --show-secrets' prints, or use --unchecked to store the placeholder"
+        )
+    unfilled = [(*at, *path) for at, value in values.items() for path, inner in walk(value) if inner == PROGRAM_VALUE]
+    if names := ", ".join(map(".".join, unfilled)):
+        raise _refusal(f"{names} still has the placeholder {PROGRAM_VALUE}: enter the value that the program declares")
+
+
+async def first_document(store: CommandStore) -> str:
+    """Return the start of a first version: each field that a document must set in order to keep the program's value.
+
+    Only the values of feature flags are known. The other fields get :data:`PROGRAM_VALUE`.
+    """
+    related = await store.related()
+    schema, inherited = related.own.schema, related.own.inherited
+    document: dict[str, Json] = {}
+    # A group's own fields are reported as omitted only after the group has been added.
+    while not related.dependents:
+        omitted = list(omitted_presets(schema, None, merge([inherited or {}, document], schema), inherited))
+        if not omitted:
+            break
+        for path in omitted:
+            group = document
+            for name in path[:-1]:
+                group = cast("dict[str, Json]", group.setdefault(name, {}))
+            is_group = len(properties_at(schema, path)) == 1 and presets_of(schema, path) is not None
+            group[path[-1]] = shared_default(schema, None, path) or ({} if is_group else PROGRAM_VALUE)
+    return write_document(document, store._format or "json") if document else ""
+
+
+def _is_empty(document: str) -> bool:
+    return all(line.partition("#")[0].strip() in ("", "---") for line in document.splitlines())
+
+
+def _refusal(reason: str) -> ConfigInvalidError:
+    return ConfigInvalidError(f"not stored: {reason}", reason=reason)

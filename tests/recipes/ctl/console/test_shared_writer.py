@@ -1,0 +1,231 @@
+"""kvctl and both editors of the console refuse the same writes, and read how a configuration is stored."""
+
+from __future__ import annotations
+
+import json
+
+import pydantic
+import pytest
+
+from recipes import Client, ConfigStore, Flag, HotConfig
+from recipes.ctl.console.pages import configurations
+from recipes.ctl.inventory.config_form import recorded_form
+from recipes.ctl.operations.config_checks import PROGRAM_VALUE
+from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
+from tests.recipes.ctl.admin.test_config import schema_of
+from tests.recipes.ctl.console.form_client import FormClient
+
+__all__ = ["kvctl"]
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
+
+
+class Database(pydantic.BaseModel):
+    host: str = "localhost"
+    port: int = 5432
+
+
+class Shop(pydantic.BaseModel):
+    size: int = 10
+    db: Database = Database()
+    token: pydantic.SecretStr = pydantic.SecretStr("")
+    beta: Flag = Flag()
+
+
+PRESET = Shop(size=50, db=Database(host="prod-db"))
+
+
+@pytest.fixture(autouse=True)
+def _no_wait_for_rejections(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(configurations, "REFUSAL_SECONDS", 0.001)
+
+
+async def declare(kv: Client, key: str, default: Shop | None = None, **options: object) -> None:
+    """Run a program for as long as it takes to store its schema."""
+    async with HotConfig(kv, key, model=Shop, default=default or Shop(), **options):
+        await schema_of(kv, key)
+
+
+async def stored(kv: Client, key: str) -> str | None:
+    item = await kv.get(key)
+    return None if item is None else item.text
+
+
+REFUSED = {
+    "emptied": ("c.yaml", "size: 1\n", None, "", "the document is empty"),
+    "only a comment": ("c.toml", "size = 1\n", None, "# shop\n", "the document is empty"),
+    "emptied beside a secret": ("c.yaml", "token: abc  # old\n", None, "---\n", "the document is empty"),
+    "pasted secret": ("c", None, None, '{"token": "<secret>"}', "would replace the secret in token"),
+    "first version": ("c", None, PRESET, '{"size": 50}', "db"),
+    "part of a first group": ("c", None, PRESET, '{"size": 50, "db": {"port": 1}}', "db.host"),
+    "unfilled": ("c", None, PRESET, json.dumps({"size": 5, "db": {"host": PROGRAM_VALUE}}), "db.host still has"),
+}
+
+
+@pytest.mark.parametrize("write", REFUSED)
+async def test_every_writer_refuses(kv: Client, ann: FormClient, kvctl: Kvctl, namespace: str, write: str) -> None:
+    key, before, default, typed, reason = REFUSED[write]
+    if before is not None:
+        await ConfigStore(kv, key).publish(before)
+    await declare(kv, key, default)
+    assert reason in await kvctl("config", "publish", key, stdin=typed, code=1)
+    editors = {
+        f"/configurations/publish?in={namespace}&key={key}": ("document", "publish"),
+        f"/keys/edit?key={namespace}{key}&reveal=1": ("value", "write"),
+    }
+    for address, (field, last_step) in editors.items():
+        for step in ("review", last_step):
+            await ann.get(address)
+            await ann.press("Preview changes", step=step, **{field: typed})
+            assert reason in ann.body.partition('class="problem"')[2].partition("</p>")[0], ann.text
+            assert ann.forms()[0].fields[field] == typed
+    assert await stored(kv, key) == before
+    await kvctl("config", "publish", key, "--unchecked", "--wait=0s", stdin=typed)
+    assert await stored(kv, key) == typed
+
+
+async def test_keys_editor_checks_the_field_of_a_tree(kv: Client, ann: FormClient, namespace: str) -> None:
+    await ConfigStore(kv, "c", tree=True).publish('{"size": 1}')
+    await declare(kv, "c", tree=True)
+    await ann.get("/keys/edit")
+    await ann.press("Preview changes", name=f"{namespace}c/token", value="<secret>")
+    assert "would replace the secret in token" in ann.text
+    await ann.get(f"/keys/edit?key={namespace}c/size")
+    await ann.press("Preview changes", value="many")
+    assert "Applications would reject it: size" in ann.text
+
+
+async def test_key_below_a_document_is_no_field_of_it(kv: Client, ann: FormClient, namespace: str) -> None:
+    await declare(kv, "c", PRESET)
+    await ann.get("/keys/edit")
+    await ann.press("Preview changes", name=f"{namespace}c/token", value="<secret>")
+    await ann.press("Write")
+    assert await stored(kv, "c/token") == "<secret>"
+
+
+async def test_first_version_starts_with_the_fields_that_the_program_sets(
+    kv: Client, ann: FormClient, namespace: str
+) -> None:
+    await declare(kv, "c", PRESET.model_copy(update={"beta": Flag(enabled=True)}))
+    await ann.get(f"/configurations/publish?in={namespace}&key=c")
+    start = json.loads(ann.forms()[0].fields["document"])
+    assert start.pop("beta")["enabled"] is True
+    assert start == {"size": PROGRAM_VALUE, "db": {"host": PROGRAM_VALUE}}
+    assert "replace each" in ann.text
+    await ann.press("Preview changes", document='{"size": 50, "db": {"host": "prod-db"}, "beta": {"enabled": true}}')
+    await ann.press("Publish")
+    assert "Published." in ann.text
+
+
+async def test_config_set_and_unset_keep_comments(kv: Client, kvctl: Kvctl) -> None:
+    await kv.put("c.yaml", "# shop\nsize:  1  # per host\nlimit: 2\n")
+    await kvctl("config", "set", "c.yaml", "size=3")
+    await kvctl("config", "unset", "c.yaml", "limit")
+    assert await stored(kv, "c.yaml") == "# shop\nsize:  3  # per host\n"
+
+
+async def test_config_unset_of_the_last_secret_reveals_no_comment(kv: Client, kvctl: Kvctl) -> None:
+    await kv.put("c.yaml", "# was hunter2\nsize: 1\nurl: postgres://shop:pw@db/shop\n")
+    await kvctl("config", "unset", "c.yaml", "url")
+    assert await stored(kv, "c.yaml") == "size: 1\n"
+
+
+@pytest.mark.parametrize("has_reader", [True, False])
+async def test_tools_use_the_recorded_format(
+    kv: Client, ann: FormClient, kvctl: Kvctl, namespace: str, has_reader: bool
+) -> None:
+    if has_reader:
+        await kv.put("c", "size: 1\ntoken: hunter2\n")
+        await declare(kv, "c", format="yaml")
+        await ann.get(f"/keys?key={namespace}c")
+        assert ("size: 1" in ann.text, "hunter2" in ann.text) == (True, False)
+    else:
+        await ConfigStore(kv, "c", format="yaml").publish("size: 1\ntoken: hunter2\n")
+    await kvctl("config", "set", "c", "size=2", "--wait=0s")
+    await ann.get(f"/configurations/publish?in={namespace}&key=c")
+    await ann.press("Preview changes", document=ann.forms()[0].fields["document"].replace("size: 2", "size: 3"))
+    await ann.press("Publish")
+    assert await stored(kv, "c") == "size: 3\ntoken: hunter2\n"
+
+
+async def test_format_of_the_readers_outranks_that_of_a_writer(kv: Client, kvctl: Kvctl) -> None:
+    await declare(kv, "c")
+    await ConfigStore(kv, "c", format="toml").publish("size = 1\n")
+    await kvctl("config", "publish", "c", "--wait=0s", stdin='{"size": 2}')
+    assert await stored(kv, "c") == '{"size": 2}'
+
+
+@pytest.mark.parametrize("has_reader", [True, False])
+async def test_tools_use_the_recorded_layout(
+    kv: Client, ann: FormClient, kvctl: Kvctl, namespace: str, has_reader: bool
+) -> None:
+    await (declare(kv, "c", tree=True) if has_reader else ConfigStore(kv, "c", tree=True).publish('{"size": 1}'))
+    await kvctl("config", "set", "c", "size=4711", "--wait=0s")
+    assert (await stored(kv, "c/size"), await stored(kv, "c")) == ("4711", None)
+    assert "4711" in await ann.get(f"/configurations?in={namespace}&key=c")
+    assert "deleted" not in ann.text
+    await kvctl("config", "publish", "c", "--tree=false", "--wait=0s", stdin='{"size": 2}')
+    assert await stored(kv, "c") == '{"size": 2}'
+
+
+async def test_keys_in_a_folder_do_not_make_a_tree(kv: Client, kvctl: Kvctl) -> None:
+    await kv.put("c/other", "1")
+    assert await recorded_form(kv, "c") is None
+    await declare(kv, "c")
+    await kvctl("config", "publish", "c", "--wait=0s", stdin='{"size": 2}')
+    assert (await stored(kv, "c"), await stored(kv, "c/other")) == ('{"size": 2}', "1")
+
+
+@pytest.mark.parametrize("token", ["new", None])
+async def test_edited_rollback_keeps_the_current_secrets(
+    kv: Client, ann: FormClient, namespace: str, token: str | None
+) -> None:
+    await declare(kv, "c")
+    store = ConfigStore(kv, "c")
+    old = await store.publish({"size": 1, "token": "leaked"})
+    secrets = {} if token is None else {"token": token}
+    await store.publish({"size": 2, **secrets})
+    await ann.get(f"/configurations/publish?in={namespace}&key=c&back={old}")
+    assert "Continue editing" not in ann.text
+    await ann.press("Keep the current secrets")
+    await ann.press("Continue editing")
+    await ann.press("Preview changes", document=ann.forms()[0].fields["document"].replace("1", "3"))
+    await ann.press("Publish")
+    assert json.loads(await stored(kv, "c")) == {"size": 3, **secrets}
+
+
+async def test_promote_abort_and_rollback_record_a_reason(kv: Client, ann: FormClient, namespace: str) -> None:
+    store = ConfigStore(kv, "c")
+    first = await store.publish({"size": 1})
+    page = f"/configurations?in={namespace}&key=c"
+    for *buttons, why in (("Abort rollout", "too slow"), ("Promote to all", "Promote to all", "it\u3000works")):
+        await store.stage({"size": 2}, percent=10)
+        await ann.get(page)
+        assert '<input name="why"' in ann.body
+        await ann.press(buttons[0], why=why)
+        for button in buttons[1:]:
+            await ann.press(button)
+        assert (await store.history())[0].why == why
+    await ann.get(f"/configurations/publish?in={namespace}&key=c&back={first}")
+    assert '<input name="why"' in ann.body
+    await ann.press("Publish", why="it did not")
+    assert ((await store.history())[0].action, (await store.history())[0].why) == ("rollback", "it did not")
+
+
+async def test_rejected_canary_is_reported_as_such(
+    kv: Client, ann: FormClient, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(configurations, "REFUSAL_SECONDS", SECONDS)
+    await ConfigStore(kv, "c").publish({"size": 1})
+    async with HotConfig(kv, "c", model=Shop, labels={"zone": "a"}):
+        await schema_of(kv, "c")
+        await ann.get(f"/configurations/publish?in={namespace}&key=c")
+        await ann.press("Preview changes", document='{"size": "many"}', labels="zone=a")
+        assert "This goes first to zone=a" in ann.text
+        await ann.press("Publish anyway")
+        assert 'class="problem" role="alert">The canary rollout has started' in ann.body
+        await ann.press("Promote to all")
+        assert "1 process rejected this version" in ann.text
+        await ann.get(f"/?in={namespace}")
+        assert "rejected the canary version of the configuration" in ann.text
+        assert ("config abort" in ann.text, "roll back" in ann.text) == (True, False)
