@@ -40,19 +40,26 @@ async def check_document(store: CommandStore, old: ConfigVersion | None, documen
 def check_not_emptied(old: ConfigVersion | None, document: str) -> None:
     """Refuse what a failed template, a truncated file or a slip in an editor leaves: nothing, or only a header."""
     if old is not None and _is_empty(document) and not _is_empty(old.document):
-        raise _refusal("the document is empty, which would reset every field: use --unchecked to store it anyway")
+        raise ConfigInvalidError(
+            "not stored: the document is empty, which would reset every field: use --unchecked to store it anyway",
+            reason="the document is empty",
+        )
 
 
 def check_values(store: CommandStore, values: Mapping[Path, Json]) -> None:
     """Refuse the placeholders that the tools show in place of values. The store must have a snapshot."""
     if names := ", ".join(store.placeholders(values)):
-        raise _refusal(
-            f"the placeholder {HIDDEN} would replace the secret in {names}: enter the real value, which "
-            "'config get --show-secrets' prints, or use --unchecked to store the placeholder"
+        raise ConfigInvalidError(
+            f"not stored: the placeholder {HIDDEN} would replace the secret in {names}: enter the real value, which "
+            "'config get --show-secrets' prints, or use --unchecked to store the placeholder",
+            reason=f"the secret in {names} is a placeholder",
         )
     unfilled = [(*at, *path) for at, value in values.items() for path, inner in walk(value) if inner == PROGRAM_VALUE]
     if names := ", ".join(map(".".join, unfilled)):
-        raise _refusal(f"{names} still has the placeholder {PROGRAM_VALUE}: enter the value that the program declares")
+        raise ConfigInvalidError(
+            f"not stored: {names} still has the placeholder {PROGRAM_VALUE}: enter the real value",
+            reason=f"{names} is a placeholder",
+        )
 
 
 async def first_document(store: CommandStore) -> str:
@@ -79,7 +86,3 @@ async def first_document(store: CommandStore) -> str:
 
 def _is_empty(document: str) -> bool:
     return all(line.partition("#")[0].strip() in ("", "---") for line in document.splitlines())
-
-
-def _refusal(reason: str) -> ConfigInvalidError:
-    return ConfigInvalidError(f"not stored: {reason}", reason=reason)

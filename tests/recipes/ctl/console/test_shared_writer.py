@@ -12,7 +12,7 @@ from recipes.ctl.console.pages import configurations
 from recipes.ctl.inventory.config_form import recorded_form
 from recipes.ctl.operations.config_checks import PROGRAM_VALUE
 from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
-from tests.recipes.ctl.admin.test_config import schema_of
+from tests.recipes.ctl.admin.test_config import both_outputs, schema_of
 from tests.recipes.ctl.console.form_client import FormClient
 
 __all__ = ["kvctl"]
@@ -157,7 +157,7 @@ async def test_format_of_the_readers_outranks_that_of_a_writer(kv: Client, kvctl
 
 @pytest.mark.parametrize("has_reader", [True, False])
 async def test_tools_use_the_recorded_layout(
-    kv: Client, ann: FormClient, kvctl: Kvctl, namespace: str, has_reader: bool
+    endpoint: str, kv: Client, ann: FormClient, kvctl: Kvctl, namespace: str, has_reader: bool
 ) -> None:
     await (declare(kv, "c", tree=True) if has_reader else ConfigStore(kv, "c", tree=True).publish('{"size": 1}'))
     await kvctl("config", "set", "c", "size=4711", "--wait=0s")
@@ -166,6 +166,8 @@ async def test_tools_use_the_recorded_layout(
     assert "deleted" not in ann.text
     await kvctl("config", "publish", "c", "--tree=false", "--wait=0s", stdin='{"size": 2}')
     assert await stored(kv, "c") == '{"size": 2}'
+    out, err = await both_outputs("config", "get", "c", "size", "--endpoints", endpoint, "--namespace", namespace)
+    assert (out, "ignores the stored document" in err) == (("4711\n", True) if has_reader else ("2\n", False))
 
 
 async def test_keys_in_a_folder_do_not_make_a_tree(kv: Client, kvctl: Kvctl) -> None:
