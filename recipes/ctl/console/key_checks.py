@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
-from recipes.config.documents.document import DocumentFormat, any_text, format_of, nest, read_document, write_document
+from recipes.config.documents.document import DocumentFormat, any_text, format_of, read_document
 from recipes.config.json_schema.editing import UNDECIDED
 from recipes.config.json_schema.schema import SchemaReport
 from recipes.config.tools.command_store import CommandStore
@@ -27,7 +27,7 @@ class KeyChecks:
     def __init__(self, key: bytes, store: CommandStore | None) -> None:
         self._key = key
         self._store = store
-        self.format: DocumentFormat = (store and store._format) or format_of(to_text(key))
+        self.format: DocumentFormat = format_of(to_text(key)) if store is None or store.is_tree else store.format
 
     @classmethod
     async def read(cls, client: Client, key: bytes, mask: SecretMask) -> KeyChecks:
@@ -55,12 +55,12 @@ class KeyChecks:
 
     async def _check(self, store: CommandStore, new: bytes) -> None:
         old = await store.snapshot()
-        await check_document(store, old, await self._document(store, new))
+        await check_document(store, old, await store.document_with(self._key, new))
 
     async def warnings(self, old: bytes | None, new: bytes) -> list[str]:
         """Return the reasons why programs may not accept a value."""
         store = self._store
-        is_document = store is not None and store._format is not None
+        is_document = store is not None and not store.is_tree
         # "json" is also the format of any key without an extension, so there it applies only if the old value was JSON.
         has_format = self.format != "json" or values.show(old or b"", self._key).kind == "JSON"
         if is_document or (has_format and as_text(new) is not None):
@@ -72,16 +72,9 @@ class KeyChecks:
 
     async def _schema_warnings(self, store: CommandStore, new: bytes) -> list[str]:
         try:
-            return schema_warnings(await store.check(await self._document(store, new)))
+            return schema_warnings(await store.check(await store.document_with(self._key, new)))
         except ConfigInvalidError as error:
             return [f"The value was not checked against the schema: {error}."]
-
-    async def _document(self, store: CommandStore, new: bytes) -> str:
-        """Return the configuration's document as it is after the key has got a value."""
-        if store._format is not None:
-            return any_text(new)
-        fields = store._raw_of(await store._read(None)) | {self._key.removeprefix(store._head): new}
-        return write_document(nest(fields, is_strict=False), "json")
 
 
 def schema_warnings(report: SchemaReport) -> list[str]:

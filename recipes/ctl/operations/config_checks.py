@@ -27,7 +27,7 @@ async def check_document(store: CommandStore, old: ConfigVersion | None, documen
         ConfigInvalidError: It has a placeholder, is empty, or would reset the values that a program declares.
     """
     try:
-        plain = read_document(document.removeprefix(BOM), store._format or "json")
+        plain = read_document(document.removeprefix(BOM), store.format)
     except ValueError:
         # Leave this to the caller, because only some writers refuse a document that cannot be parsed.
         check_not_emptied(old, document)
@@ -81,7 +81,7 @@ async def first_document(store: CommandStore) -> str:
                 group = cast("dict[str, Json]", group.setdefault(name, {}))
             is_group = len(properties_at(schema, path)) == 1 and presets_of(schema, path) is not None
             group[path[-1]] = shared_default(schema, None, path) or ({} if is_group else PROGRAM_VALUE)
-    return write_document(document, store._format or "json") if document else ""
+    return write_document(document, store.format) if document else ""
 
 
 def _is_empty(document: str) -> bool:

@@ -181,7 +181,8 @@ def check_edit(shop: Shop, command: str, name: str, value: str) -> None:
     previewed = re.findall(r"^(?:set|changed|reset|removed) ([\w.]+)", preview.out, re.MULTILINE)
     assert all(any(is_related(one, line) for line in previewed) for one in differing)
     assert all(any(is_related(one, line) for one in differing) for line in previewed)
-    assert "aliases" in outcome.err or not (had_aliases and differing)
+    if had_aliases and name.partition(".")[0] not in ("site", "staging", "backup") and not restored:
+        assert "*site" in shop.store.current().document
     if not was_rejected:
         assert all(is_related(one, name) for one in changed(used, shop.used()))
     if f"reset {name} to its default" in preview.out and shop.config.last_error is None:
@@ -248,7 +249,6 @@ def test_preview_shows_a_change_that_only_the_canary_gets(shop: Shop) -> None:
     [
         ("site.signup=0", "and staging.signup, backup.signup will not follow"),
         ("site.limit=0", "and backup.limit will not follow"),
-        ("backup.limit=0", "become copies: to keep them"),
     ],
 )
 def test_edit_names_the_fields_that_lose_their_yaml_alias(shop: Shop, edit: str, warning: str) -> None:
@@ -256,3 +256,9 @@ def test_edit_names_the_fields_that_lose_their_yaml_alias(shop: Shop, edit: str,
     before = shop.stored()
     assert warning in shop.kvctl("set", edit).err
     assert changed(before, shop.stored()) == {edit.partition("=")[0]}
+
+
+def test_edit_of_an_alias_keeps_the_other_aliases(shop: Shop) -> None:
+    shop.publish(ALIASED)
+    assert shop.kvctl("set", "backup.limit=0").err == ""
+    assert "<<: *site" in shop.store.current().document

@@ -32,7 +32,7 @@ class Settings(BaseModel):
 @pytest.mark.parametrize("is_tree", [True, False])
 async def test_commands_warn_if_the_readers_use_the_other_layout(kv: Client, config: Kvctl, is_tree: bool) -> None:
     version = await ConfigStore(kv, "c", tree=is_tree).publish({"price": 12})
-    right, wrong = (["--tree"], []) if is_tree else ([], ["--tree"])
+    right, wrong = (["--tree"], ["--tree=false"]) if is_tree else ([], ["--tree"])
     advice = "pass --tree" if is_tree else "omit --tree"
     # No reader has stored a schema yet, so kvctl learns the layout from the history.
     assert advice in await config("set", "c", "price=15", "--dry-run", *wrong)

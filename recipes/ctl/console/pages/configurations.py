@@ -50,7 +50,6 @@ async def show(ctx: RequestContext) -> Page:
         listed = {"found": await locate(ctx.recipes, keys), "pager": pager, "is_looking": not live.tried.is_set()}
         return Page("configurations.html", "Configurations", listed, every=10.0 if live.tried.is_set() else 1.0)
     store = await store_of(ctx)
-    is_tree = store._format is None
     # The limit is doubled because one entry of the history can hold two versions.
     newer = min(ctx.query.number("newer"), 2 * HISTORY_VERSIONS)
     current, history, staged, refusals = await asyncio.gather(
@@ -78,7 +77,7 @@ async def show(ctx: RequestContext) -> Page:
         "pager": pager,
         "states": Counter(one.report.status.state for one in processes),
         "reader_notes": [
-            *notes_on(readers, key=key, is_tree=is_tree, namespace=ctx.namespace),
+            *notes_on(readers, key=key, is_tree=store.is_tree, namespace=ctx.namespace),
             *listing.notes,
         ],
         "lines": [] if staged is None else _canary_diff(store, current, staged),
@@ -152,9 +151,9 @@ async def _in_use(store: ConfigStore, refusals: Sequence[ConfigRefusal]) -> dict
     return {entry.version: pretty_print(store.show(entry)) for entry in kept if entry is not None}
 
 
-def follows(ctx: RequestContext, store: ConfigStore) -> tuple[WatchTarget, ...]:
+def follows(ctx: RequestContext, store: InPlaceStore) -> tuple[WatchTarget, ...]:
     """Return the watch targets for a configuration and its auxiliary keys."""
-    if store._format is None:
+    if store.is_tree:
         return ctx.below(f"{store.key}/"), ctx.below(f"{store.key}@")
     return _follows_document(ctx, store.key)
 
