@@ -40,6 +40,7 @@ RUN_ELSEWHERE = {
     "loss_report: topics resume": "ctl/admin/test_problems.py",
     "problems: problems": "ctl/admin/test_problems.py",
     "recipe_alerts: *": "ctl/console/test_alerts_in_browser.py",
+    "recipe_alerts: config abort": "ctl/console/test_shared_writer.py",
     "recipe_alerts: config history": "ctl/admin/test_problems.py",
     "recipe_alerts: del": "ctl/console/test_alerts_in_browser.py",
     "replay: topics seek": "ctl/admin/plan/test_topics.py",
@@ -68,6 +69,7 @@ MENTIONS = {
     "variables: template",
     "model_editor: config",
     "model_editor: config publish",
+    "publish: config publish",
     "secret_mask: config history",
 }
 """The literal texts that may contain a command which takes a namespace."""

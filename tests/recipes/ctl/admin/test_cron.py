@@ -15,7 +15,7 @@ import pytest
 from recipes import Client, Cron, Fire, Job, Service
 from recipes.ctl.inventory.cron_jobs import runs
 from recipes.ctl.operations.cron_trigger import NotTriggeredError, trigger
-from recipes.jobs.cron.schedule import time_text
+from recipes.jobs.cron.schedule import is_manual, time_text
 from recipes.jobs.schedules.record import Definition, ScheduleRecord
 from recipes.jobs.schedules.store import ScheduleStore
 from tests.recipes.ctl.admin.test_admin import Kvctl, kvctl
@@ -269,7 +269,10 @@ async def test_kvctl_cron_lists_triggers_and_deletes_stored_schedules(kv: Client
             assert 'raise OSError("the feed is down")' in await kvctl("cron", "sync/user-7")
             assert (await listed(kvctl, "trigger", "sync/user-7"))["state"] == "queued"
             await eventually(lambda: [one.get("manual") for one in headers] == [None, "true"])
-            assert await listed(kvctl) == before
+            await reach(kv, "failed", job="sync/user-7")
+            manual, *others = await listed(kvctl)
+            assert is_manual(manual["last"])
+            assert [manual | {"last": before[0]["last"]}, *others] == before
     for name in ("user-7", "zz"):
         await kvctl("cron", "delete", f"sync/{name}")
     assert not await kv.range("queues.schedules/", prefix=True)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 
 import pydantic
 import pytest
@@ -215,7 +217,7 @@ async def test_promote_abort_and_rollback_record_a_reason(kv: Client, ann: FormC
 
 
 async def test_rejected_canary_is_reported_as_such(
-    kv: Client, ann: FormClient, namespace: str, monkeypatch: pytest.MonkeyPatch
+    endpoint: str, kv: Client, ann: FormClient, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(configurations, "REFUSAL_SECONDS", SECONDS)
     await ConfigStore(kv, "c").publish({"size": 1})
@@ -230,4 +232,7 @@ async def test_rejected_canary_is_reported_as_such(
         assert "1 process rejected this version" in ann.text
         await ann.get(f"/?in={namespace}")
         assert "rejected the canary version of the configuration" in ann.text
-        assert ("config abort" in ann.text, "roll back" in ann.text) == (True, False)
+        assert "roll back" not in ann.text
+        (advised,) = re.findall("“kvctl (.*?)”", ann.text)
+        await both_outputs(*shlex.split(advised), "--endpoints", endpoint)
+        assert await ConfigStore(kv, "c").staged() is None
