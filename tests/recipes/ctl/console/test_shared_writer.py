@@ -236,3 +236,21 @@ async def test_rejected_canary_is_reported_as_such(
         (advised,) = re.findall("“kvctl (.*?)”", ann.text)
         await both_outputs(*shlex.split(advised), "--endpoints", endpoint)
         assert await ConfigStore(kv, "c").staged() is None
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "button", "said"),
+    [
+        ("abort", "Abort rollout", "The canary rollout had already ended"),
+        ("stage", "Abort rollout", "The canary rollout has changed"),
+        ("publish", "Promote to all", "The canary rollout is unchanged"),
+    ],
+)
+async def test_end_of_a_rollout_that_did_not_happen_is_no_success(
+    kv: Client, ann: FormClient, namespace: str, meanwhile: str, button: str, said: str
+) -> None:
+    store = ConfigStore(kv, "c")
+    await store.stage({"size": 2}, percent=10)
+    await ann.get(f"/configurations?in={namespace}&key=c")
+    await (store.abort() if meanwhile == "abort" else getattr(store, meanwhile)({"size": 3}))
+    assert f'class="problem" role="alert">{said}' in await ann.press(button)

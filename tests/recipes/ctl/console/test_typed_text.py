@@ -148,3 +148,11 @@ def test_number_is_read_as_the_pages_show_it() -> None:
     for name in ("larger", "odd"):
         with pytest.raises(RequestError, match="expected an integer"):
             query.number(name)
+
+
+@pytest.mark.asyncio
+async def test_new_key_goes_into_a_folder_that_no_field_can_hold(kv: Client, ann: FormClient, namespace: str) -> None:
+    await ann.get(f"/keys/edit?below={namespace}a%0A%FF/")
+    await ann.press("Preview changes", name=field(ann, "name") + "new", value="1")
+    await ann.press("Write")
+    assert await kv.get(b"a\n\xff/new") is not None
