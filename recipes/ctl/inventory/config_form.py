@@ -25,11 +25,12 @@ class ConfigForm(NamedTuple):
 
     Attributes:
         format: The format of its document, or None for a tree of keys.
-        ignores_document: Whether it is a tree although a document is stored too, as during a move to a tree.
+        is_ambiguous: Whether it is a tree although a document is stored too. Other processes may still read that, so
+            the tools then use the tree only if they are asked to, and otherwise warn.
     """
 
     format: DocumentFormat | None
-    ignores_document: bool = False
+    is_ambiguous: bool = False
 
     @property
     def is_tree(self) -> bool:
@@ -50,7 +51,7 @@ async def recorded_form(client: Client, key: str) -> ConfigForm | None:
     schema = decode_schema(stored_schema)
     written_as = None if entry is None else _format_of_entry(entry.value)
     if schema.get(LAYOUT_MARK, written_as if document is None else "document") == "tree":
-        return ConfigForm(None, ignores_document=document is not None)
+        return ConfigForm(None, is_ambiguous=document is not None)
     # A writer may have been wrong, so its format counts only for a document that the key's own format cannot explain.
     is_unreadable = document is not None and DOCUMENT_FORMAT_MARK not in schema and not _parses(document.value, key)
     return ConfigForm((is_unreadable and as_format(written_as)) or document_format(schema, key))

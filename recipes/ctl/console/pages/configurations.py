@@ -163,14 +163,16 @@ def _follows_document(ctx: RequestContext, key: str) -> tuple[WatchTarget, ...]:
 
 
 async def store_of(ctx: RequestContext, warn: Callable[[str], None] = lambda _: None) -> InPlaceStore:
-    """Return the store of the configuration named in the URL. The URL's layout counts only if none is recorded.
+    """Return the store of the configuration named in the URL. The URL's layout counts only if the record is unclear.
 
     Raises:
         RequestError: The key is not a valid configuration key.
     """
     key = ctx.query.text("key")
     form = await recorded_form(ctx.recipes, key) if key else None
-    format, is_tree = (None, bool(ctx.query.text("tree"))) if form is None else (form.format, form.is_tree)
+    format, is_tree = (
+        (None, bool(ctx.query.text("tree"))) if form is None or form.is_ambiguous else (form.format, form.is_tree)
+    )
     try:
         return InPlaceStore(ctx.recipes, key, format=format, tree=is_tree, warn=warn, dry_run=False)
     except ValueError as error:

@@ -465,18 +465,17 @@ async def test_config_pages_say_what_only_a_validator_can_decide(kv: Client, ann
     assert "would reject" not in ann.text
 
 
-async def test_config_page_switches_a_flag_in_the_layout_that_the_processes_read(
+async def test_config_page_warns_that_a_flag_is_in_the_layout_that_no_process_reads(
     kv: Client, ann: FormClient, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.ctl.console.pages.configurations.REFUSAL_SECONDS", 0.001)
     await kv.put("app", '{"size": 2}')
-    async with HotConfig(kv, "app", model=Flags, default=Flags(beta=Flag()), tree=True) as config:
+    async with HotConfig(kv, "app", model=Flags, default=Flags(), tree=True) as config:
         await eventually(config.store.schema)
-    await look("/configurations", key="app")
+    assert "Note: the process that started last reads app as a tree" in await look("/configurations", key="app")
     switch, *_ = ann.forms("/configurations")
     await ann.send(switch)
-    assert (await kv.get("app")).text == '{"size": 2}'
-    assert (await kv.get("app/beta/enabled")).text == "true"
+    assert "Warning: the process that started last reads app as a tree" in ann.text
 
 
 async def test_console_publishes_stages_and_rolls_back_a_config(kv: Client, ann: FormClient, look: Open) -> None:

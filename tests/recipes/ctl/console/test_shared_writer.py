@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from functools import partial
+from pathlib import Path
 
 import pydantic
 import pytest
@@ -150,6 +152,22 @@ async def test_tools_use_the_recorded_format(
     assert await stored(kv, "c") == "size: 3\ntoken: hunter2\n"
 
 
+async def test_config_set_keeps_the_encoding_and_publish_replaces_it(kv: Client, kvctl: Kvctl) -> None:
+    await kv.put("c", '{"size": 1}'.encode("utf-8-sig"))
+    await kvctl("config", "set", "c", "size=2")
+    assert (await kv.get("c")).value == '{"size": 2}'.encode("utf-8-sig")
+    await kvctl("config", "publish", "c", stdin='{"size": 3}')
+    assert (await kv.get("c")).value == b'{"size": 3}'
+
+
+async def test_file_in_another_format_than_the_recorded_one_gets_a_hint(
+    kv: Client, kvctl: Kvctl, tmp_path: Path
+) -> None:
+    await declare(kv, "c", format="toml")
+    (tmp_path / "new.yaml").write_text("size: 1\n")
+    assert "Programs read c as TOML" in await kvctl("config", "publish", "c", str(tmp_path / "new.yaml"), code=1)
+
+
 async def test_format_of_the_readers_outranks_that_of_a_writer(kv: Client, kvctl: Kvctl) -> None:
     await declare(kv, "c")
     await ConfigStore(kv, "c", format="toml").publish("size = 1\n")
@@ -169,7 +187,7 @@ async def test_tools_use_the_recorded_layout(
     await kvctl("config", "publish", "c", "--tree=false", "--wait=0s", stdin='{"size": 2}')
     assert await stored(kv, "c") == '{"size": 2}'
     out, err = await both_outputs("config", "get", "c", "size", "--endpoints", endpoint, "--namespace", namespace)
-    assert (out, "ignores the stored document" in err) == (("4711\n", True) if has_reader else ("2\n", False))
+    assert (out, "pass --tree" in err) == ("2\n", has_reader)
 
 
 async def test_keys_in_a_folder_do_not_make_a_tree(kv: Client, kvctl: Kvctl) -> None:
@@ -252,5 +270,6 @@ async def test_end_of_a_rollout_that_did_not_happen_is_no_success(
     store = ConfigStore(kv, "c")
     await store.stage({"size": 2}, percent=10)
     await ann.get(f"/configurations?in={namespace}&key=c")
-    await (store.abort() if meanwhile == "abort" else getattr(store, meanwhile)({"size": 3}))
+    changes = {"stage": partial(store.stage, {"size": 3}, percent=5), "publish": partial(store.publish, {"size": 3})}
+    await changes.get(meanwhile, store.abort)()
     assert f'class="problem" role="alert">{said}' in await ann.press(button)
