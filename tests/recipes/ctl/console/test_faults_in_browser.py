@@ -24,7 +24,8 @@ def test_diff_of_a_long_history_is_in_view(browser: Browser, url: str, store: Cl
         ConfigStore(store, f"{namespace}c").publish({"size": size})
     for page, control in (("keys", "Compare"), ("configurations", "What changed")):
         browser.open(f"{url}/{page}?key={namespace}c")
-        browser.click(control)
+        browser.focus(control)
+        browser.enter()
         browser._until(lambda: browser.driver.execute_script(IS_IN_VIEW), "the diff is below the fold")
 
 
