@@ -704,3 +704,15 @@ def test_resuming_autocommit_on_sqlite_commits_and_releases_the_lock(name, sqlit
     assert keys_of(name) == 1
     transaction.set_autocommit(True, sqlite)
     assert (keys_of(name), balance_of("ada", sqlite)) == (0, 1)
+
+
+def test_connection_that_is_older_than_the_hooks_is_watched_too(account, name, start):
+    def write_after_loss() -> None:
+        balance_of(account)
+        connection.execute_wrappers.clear()
+        with svc.lock(name) as held:
+            lose(held)
+            add_one(account)
+
+    with pytest.raises(SessionLostError, match="cannot write"):
+        start(write_after_loss).result(SECONDS_MAX)
