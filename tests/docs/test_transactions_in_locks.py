@@ -70,7 +70,7 @@ class Account(Base):
 
 
 def sample(page: Path, section: str) -> str:
-    [code] = [code for kind, code in CODE.findall(sections(page)[f"{page.stem}#{section}"]) if kind == "py"]
+    [code] = [code for kind, code in CODE.findall(sections(page)[f"{page.stem}#{section}"]) if kind in ("py", "python")]
     return str(code)
 
 
@@ -111,7 +111,8 @@ def test_sqlalchemy_transaction_begins_and_commits_inside_its_lock(endpoint: str
         assert session.get_one(Account, "ada").balance == 110
 
 
-def test_lock_of_all_accounts_excludes_the_lock_of_one_in_both_directions(endpoint: str) -> None:
+def test_lock_of_all_accounts_excludes_the_lock_of_one_in_both_directions(endpoint: str, monkeypatch) -> None:
+    monkeypatch.setenv("KVCTL_ENDPOINTS", endpoint)
     with Service("bank", endpoints=endpoint) as svc:
         other = RWLock(svc.client, "locks/all-accounts")
         admitted = []
@@ -120,8 +121,7 @@ def test_lock_of_all_accounts_excludes_the_lock_of_one_in_both_directions(endpoi
             for side in (other.read_lock(), other.write_lock()):
                 admitted.append(side.try_acquire() is not None and side.release())
 
-        names: dict[str, Any] = {"svc": svc, "change_one": try_both_sides, "change_all": try_both_sides}
+        # The sample prints a line inside each of its two blocks.
+        names: dict[str, Any] = {"print": try_both_sides}
         exec(sample(ROOT / "docs/tutorials/locks.md", "lock-all-accounts-or-one"), names)
-        names["deposit_into"]("ada")
-        names["add_interest"]()
     assert admitted == [True, False, False, False]

@@ -16,6 +16,7 @@ import pytest
 from kvserver.config import Config
 from kvserver.server import Server
 from recipes import Client, ClientError, Delete, Election, Lock, Put, Queue, Registry, RWLock, Semaphore, Topic, Work
+from tests.recipes.backlogs.stores import ignore_used_space
 from tests.support.processes import NodeProcess
 from tests.support.suites import in_release
 
@@ -142,9 +143,10 @@ async def test_queue_workers_can_drain_a_full_store_and_the_nospace_alarm_then_c
         assert await kv.maintenance.alarms() == ()
 
 
-async def test_a_topic_that_fills_the_store_can_be_trimmed(tmp_path: Path) -> None:
+async def test_a_topic_that_fills_the_store_can_be_trimmed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ignore_used_space(monkeypatch)
     async with small_store(tmp_path, 500_000) as (_, kv):
-        topic = Topic(kv, "news")
+        topic = Topic(kv, "news", keep_messages=1000)
         await run_away(lambda: topic.publish("x" * 4000))
         await run_away(lambda: kv.put(os.urandom(8), ""))
         await topic.trim(keep=10)

@@ -47,8 +47,6 @@ class Fence:
             table,
             Column("id", String(DIGEST_CHARS), primary_key=True),
             Column("token", BigInteger, nullable=False),
-            mysql_engine="InnoDB",
-            mariadb_engine="InnoDB",
         )
 
     def __call__(self, session: Transaction, held: Fenced) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvserver.errors import Code, RequestTooLargeError
-from recipes import Client, ClientError, Job, JobFailedError, Put, Queue, Work, WorkJob, sync
+from recipes import Client, ClientError, Delete, Job, JobFailedError, Put, Queue, Work, WorkJob, sync
 from recipes.client.transport.channel import Channel
 from recipes.client.txn import Operation
 from tests.recipes.leases import revoke_unannounced
@@ -28,7 +28,7 @@ class UnprintableError(Exception):
 @pytest.mark.parametrize(
     ("then", "cause"),
     [
-        (lambda: [Put("mean", {"mean": float("nan")})], "ValueError"),
+        (lambda: [Delete("both", prefix=True, from_key=True)], "ValueError"),
         (lambda: ["no operation"], "TypeError"),
         (lambda: [Put("twice", ""), Put("twice", "")], "duplicate key"),
         (lambda: [Put("leased", "", lease=77)], "lease not found"),

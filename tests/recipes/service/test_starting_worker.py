@@ -39,8 +39,9 @@ def module_with(monkeypatch: pytest.MonkeyPatch, name: str, kind: str, **attribu
 def gunicorn(monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(starting_worker, "HEARTBEAT_SECONDS", 0.01)
     beats: list[None] = []
+    settings = types.SimpleNamespace(workers=1)
     options = {"booted": False, "beats": beats, "notify": lambda: beats.append(None)}
-    return module_with(monkeypatch, "gunicorn.workers.base", "Worker", **options)
+    return module_with(monkeypatch, "gunicorn.workers.base", "Worker", age=1, cfg=settings, **options)
 
 
 @pytest.fixture

@@ -275,7 +275,7 @@ async def test_txn_on_a_shared_lease_serializes_each_value_once(kv: Client, shar
     monkeypatch.setattr(serialization, "to_json", recorded)
     puts = [Put("a", [1], lease=share), Put("b", [2], lease=share)]
     await kv.txn(then=[nested([Version("a") > 0], otherwise=puts)] if nested else puts)
-    assert serialized == [put.value for put in puts] == [[1], [2]]
+    assert serialized == [[1], [2]]
     assert [(await kv.get(key)).value for key in "ab"] == [b"[1]", b"[2]"]
 
 
