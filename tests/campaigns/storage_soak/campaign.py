@@ -15,7 +15,7 @@ from pathlib import Path
 from recipes import Client, Queue
 from tests.campaigns.soak.campaign import memory_mib
 from tests.campaigns.storage_soak.cluster import PATIENCE_SECONDS, WHILE_FULL, Cluster, running, until
-from tests.campaigns.storage_soak.load import NEWS, ORDERS, RUNAWAY, Load
+from tests.campaigns.storage_soak.load import NEWS, ORDERS, RUNAWAY, Load, filling_the_store
 from tests.campaigns.storage_soak.record import MIB, THIRDS, Record
 from tests.kvserver.cluster.machines import Machines, context_of
 
@@ -51,7 +51,7 @@ class Soak:
 
     def run(self) -> Record:
         """Run to the end or to the first stall or exception, and return the evidence."""
-        with self._machines:
+        with self._machines, filling_the_store():
             try:
                 asyncio.run(self._run())
             except* Exception as errors:

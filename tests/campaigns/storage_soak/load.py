@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from random import Random
 from typing import Any
+
+import pytest
 
 from recipes import AcquireTimeoutError, Client, ClientError, Get, Job, Lock, Put, Queue, Registry, Topic
 from recipes.errors import NO_SPACE_TEXT, SessionLostError, is_transient
 from tests.campaigns.storage_soak.record import Record
+from tests.recipes.backlogs.stores import ignore_used_space
 
 VALUE_BYTES = (100, 100_000)
 WINDOW = 3
@@ -21,6 +25,14 @@ PACE_SECONDS = 0.15
 
 TTL = 5
 ORDERS, NEWS, RUNAWAY = "orders", "news", "runaway"
+
+
+@contextmanager
+def filling_the_store() -> Iterator[None]:
+    """Turn off the library's limit of backlogs. These campaigns test the server, which other clients can still fill."""
+    with pytest.MonkeyPatch.context() as patch:
+        ignore_used_space(patch)
+        yield
 
 
 def checksum(value: bytes) -> bytes:

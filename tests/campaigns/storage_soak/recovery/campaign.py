@@ -16,6 +16,7 @@ from pathlib import Path
 
 from recipes import Client
 from tests.campaigns.storage_soak.cluster import PATIENCE_SECONDS, Cluster, check_running, until
+from tests.campaigns.storage_soak.load import filling_the_store
 from tests.campaigns.storage_soak.record import Record
 from tests.campaigns.storage_soak.recovery import disk_phases, store_phases
 from tests.campaigns.storage_soak.recovery.harness import Harness
@@ -66,6 +67,7 @@ class Recovery:
             if self._disk:
                 self._mount_volumes(stack)
             stack.enter_context(self._machines)
+            stack.enter_context(filling_the_store())
             try:
                 asyncio.run(self._run(phases))
             except* Exception as errors:
