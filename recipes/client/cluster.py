@@ -83,6 +83,12 @@ class Cluster:
         return _members(response.members)
 
 
+async def read_local_members(rpc: Rpc, *, timeout: float) -> tuple[Member, ...]:
+    """Return the members as one server knows them. Unlike :meth:`Cluster.members`, this needs no leader."""
+    response = await rpc.cluster.member_list(rpc_pb2.MemberListRequest(), timeout=timeout)
+    return _members(response.members)
+
+
 def _id(member: int | Member) -> int:
     return member.id if isinstance(member, Member) else member
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -89,6 +90,28 @@ async def test_member_that_refuses_a_sign_in_for_lack_of_a_leader_is_running(mon
         "The cluster has no leader",
         "127.0.0.1:2 is not responding",
     ]
+
+
+async def test_member_whose_addition_cost_the_quorum_is_named(
+    own_node: EmbeddedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitors, "RESPONSE_SECONDS_MAX", 1.5)
+    earlier, later = (Monitor(ClusterAccess((own_node.endpoint,), timeout=30)) for _ in range(2))
+
+    async def names_the_new_member(monitor: Monitor) -> bool:
+        await monitor.refresh()
+        return any("was added, but has not started" in one.what for one in alerts(monitor.readings, []))
+
+    try:
+        await earlier.refresh()
+        # The port is bound but does not listen, so that no other process can answer there.
+        with socket.socket() as port:
+            port.bind(("127.0.0.1", 0))
+            async with Client(own_node.endpoint, timeout=30) as kv:
+                await kv.cluster.add_member(f"http://127.0.0.1:{port.getsockname()[1]}")
+            await asyncio.gather(*(eventually(partial(names_the_new_member, one)) for one in (earlier, later)))
+    finally:
+        await asyncio.gather(earlier.close(), later.close())
 
 
 async def test_learner_that_is_behind_raises_no_alert() -> None:
