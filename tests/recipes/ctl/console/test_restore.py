@@ -44,6 +44,21 @@ async def test_preview_says_that_a_key_becomes_permanent(kv: Client, ann: FormCl
     assert "loses its lease" in ann.text
 
 
+async def test_key_with_a_new_lease_can_be_edited_instead(kv: Client, ann: FormClient, namespace: str) -> None:
+    ended, lease = await kv.grant_lease(600), await kv.grant_lease(600)
+    revision = (await kv.put("k", "old", lease=ended)).revision
+    await kv.revoke_lease(ended)
+    await kv.put("k", "new", lease=lease)
+    await preview(ann, f"{namespace}k", revision)
+    assert "create it again" not in ann.text
+    await ann.get(ann.link("/keys/edit"))
+    await ann.press("Preview changes", value="old")
+    await ann.press("Write")
+    item = await kv.get("k")
+    await kv.revoke_lease(lease)
+    assert (item.text, item.lease_id) == ("old", lease)
+
+
 async def test_released_lock_is_not_restored(kv: Client, ann: FormClient, namespace: str) -> None:
     lease = await kv.grant_lease(600)
     key = f"a/{lease:x}"
