@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
-from recipes.config.documents.document import DocumentFormat, any_text, format_of, read_document
+from recipes.config.documents.document import DocumentFormat, any_text, format_of, nest, read_document
+from recipes.config.internals import check_presets
 from recipes.config.json_schema.editing import UNDECIDED
 from recipes.config.json_schema.schema import SchemaReport
 from recipes.config.tools.command_store import CommandStore
@@ -13,7 +14,7 @@ from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.config_form import recorded_form
 from recipes.ctl.inventory.secret_mask import SecretMask
 from recipes.ctl.inventory.summaries import as_text
-from recipes.ctl.operations.config_checks import check_document
+from recipes.ctl.operations.config_checks import check_document, check_values
 from recipes.errors import ConfigInvalidError
 
 
@@ -55,7 +56,15 @@ class KeyChecks:
 
     async def _check(self, store: CommandStore, new: bytes) -> None:
         old = await store.snapshot()
-        await check_document(store, old, await store.document_with(self._key, new))
+        document = await store.document_with(self._key, new)
+        if store.is_tree:
+            # Check only the edited field for placeholders, as `kvctl config set` does. With two of them stored,
+            # neither could be repaired otherwise.
+            field = self._key.removeprefix(to_bytes(f"{store.key}/"))
+            check_values(store, {(): nest({field: new}, is_strict=False)})
+            await check_presets(store, document)
+        else:
+            await check_document(store, old, document)
 
     async def warnings(self, old: bytes | None, new: bytes) -> list[str]:
         """Return the reasons why programs may not accept a value."""

@@ -99,6 +99,19 @@ async def test_keys_editor_checks_the_field_of_a_tree(kv: Client, ann: FormClien
     assert "Applications would reject it: size" in ann.text
 
 
+async def test_placeholder_in_another_field_of_a_tree_blocks_no_edit(
+    kv: Client, ann: FormClient, namespace: str
+) -> None:
+    await declare(kv, "c", tree=True)
+    await kv.put("c/token", "<secret>")
+    await kv.put("c/db/host", "postgres://shop:<secret>@db/shop")
+    for field, value in (("size", "2"), ("token", "real")):
+        await ann.get(f"/keys/edit?key={namespace}c/{field}&reveal=1")
+        await ann.press("Preview changes", value=value)
+        await ann.press("Write")
+        assert await stored(kv, f"c/{field}") == value
+
+
 async def test_key_below_a_document_is_no_field_of_it(kv: Client, ann: FormClient, namespace: str) -> None:
     await declare(kv, "c", PRESET)
     await ann.get("/keys/edit")
