@@ -37,9 +37,11 @@ class KeyChecks:
             form = await recorded_form(client, owner)
             if form is None:
                 continue
-            if key.startswith(to_bytes(f"{owner}/")) if form.is_tree else key == to_bytes(owner):
+            is_field = form.is_tree and key.startswith(to_bytes(f"{owner}/"))
+            is_document = key == to_bytes(owner) and (form.is_ambiguous or not form.is_tree)
+            if is_field or is_document:
                 store = CommandStore(
-                    client, owner, format=form.format, tree=form.is_tree, warn=lambda _: None, dry_run=True
+                    client, owner, format=form.format, tree=is_field, warn=lambda _: None, dry_run=True
                 )
                 return cls(key, store)
         return cls(key, None)

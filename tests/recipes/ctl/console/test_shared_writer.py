@@ -203,6 +203,24 @@ async def test_tools_use_the_recorded_layout(
     assert (out, "pass --tree" in err) == ("2\n", has_reader)
 
 
+@pytest.mark.parametrize(
+    ("key", "typed", "reason"),
+    [
+        ("c.yaml", "", "the document is empty"),
+        ("c.yaml", "token: <secret>", "would replace the secret in token"),
+        ("c.yaml/token", "<secret>", "would replace the secret in token"),
+    ],
+)
+async def test_keys_editor_checks_both_layouts_while_both_are_stored(
+    kv: Client, ann: FormClient, namespace: str, key: str, typed: str, reason: str
+) -> None:
+    await kv.put("c.yaml", "size: 1\n")
+    await declare(kv, "c.yaml", tree=True)
+    await ann.get(f"/keys/edit?key={namespace}{key}&reveal=1")
+    await ann.press("Preview changes", value=typed)
+    assert reason in ann.text
+
+
 async def test_keys_in_a_folder_do_not_make_a_tree(kv: Client, kvctl: Kvctl) -> None:
     await kv.put("c/other", "1")
     assert await recorded_form(kv, "c") is None
