@@ -114,6 +114,15 @@ async def test_member_whose_addition_cost_the_quorum_is_named(
         await asyncio.gather(earlier.close(), later.close())
 
 
+@pytest.mark.parametrize("running", [1, 2])
+async def test_removal_of_a_member_is_advised_only_with_a_quorum(running: int) -> None:
+    new = monitors.MemberState(Member(7, "", ("http://127.0.0.1:1",), (), False), None, 0.0, "no response", "")
+    leader_id = 1 if running == 2 else 0
+    found = alerts([*(reading(number + 1, leader_id) for number in range(running)), new], [])
+    (advice,) = (one.advice for one in found if one.kind == "member_down")
+    assert ("remove the member 7" in advice) == (running == 2)
+
+
 async def test_learner_that_is_behind_raises_no_alert() -> None:
     leader, learner = reading(1, 1), reading(2, 1, is_spare=True)
     leader = replace(
