@@ -26,6 +26,11 @@ FULL = "etcdserver: mvcc: database space exceeded"
 SECONDS = 60
 
 
+@pytest.fixture(autouse=True)
+def _backlogs_may_fill_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    ignore_used_space(monkeypatch)
+
+
 @asynccontextmanager
 async def small_store(folder: Path, quota_bytes: int, **flags: str) -> AsyncIterator[tuple[Server, Client]]:
     config = Config(
@@ -143,8 +148,7 @@ async def test_queue_workers_can_drain_a_full_store_and_the_nospace_alarm_then_c
         assert await kv.maintenance.alarms() == ()
 
 
-async def test_a_topic_that_fills_the_store_can_be_trimmed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    ignore_used_space(monkeypatch)
+async def test_a_topic_that_fills_the_store_can_be_trimmed(tmp_path: Path) -> None:
     async with small_store(tmp_path, 500_000) as (_, kv):
         topic = Topic(kv, "news", keep_messages=1000)
         await run_away(lambda: topic.publish("x" * 4000))

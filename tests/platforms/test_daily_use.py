@@ -69,10 +69,13 @@ def read_until(process: subprocess.Popen[str], pattern: str) -> str:
 
 def test_every_module_can_be_imported() -> None:
     left_out = ("__main__", "_build", "gevent", "posix" if WINDOWS else "windows")
-    needs_django_project = "recipes.integrations.django.outbox.models"
+    need_django_project = {
+        f"recipes.integrations.django.{name}"
+        for name in ("fence.models", "outbox.models", "outbox.management.commands.sqlsequencereset")
+    }
     for package in (kvserver, recipes):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-            if module.name != needs_django_project and not module.name.rpartition(".")[2].startswith(left_out):
+            if module.name not in need_django_project and not module.name.rpartition(".")[2].startswith(left_out):
                 importlib.import_module(module.name)
 
 
