@@ -75,7 +75,7 @@ def _is_batch(values: object) -> bool:
 
 def shallow_copy(argument: Any) -> Any:
     """Copy a list or a mapping of immutable items, such as operations or headers. Anything else is returned as is."""
-    if type(argument) is list:
+    if type(argument) in (list, tuple):
         return argument[:]
     return dict(argument.items()) if isinstance(argument, (dict, Mapping)) else argument
 

@@ -25,11 +25,15 @@ def copy_input(value: Any) -> Any:
 
 def _copied(value: Any) -> Any:
     kind = type(value)
+    if kind in (str, int, float, bool):
+        return value
     if kind in (list, tuple):
         return kind([_copied(item) for item in value])
     if kind in (set, bytearray):
         return copy(value)
-    if kind in (dict, OrderedDict, defaultdict):
+    if kind is dict:
+        return {name: _copied(item) for name, item in value.items()}
+    if kind in (OrderedDict, defaultdict):
         result = copy(value)
         _copy_values(result)
         return result
