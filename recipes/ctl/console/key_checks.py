@@ -9,9 +9,9 @@ from recipes.config.internals import check_presets
 from recipes.config.json_schema.editing import UNDECIDED
 from recipes.config.json_schema.schema import SchemaReport
 from recipes.config.tools.command_store import CommandStore
+from recipes.config.tools.config_form import recorded_form
 from recipes.ctl.console import values
 from recipes.ctl.inventory.access import if_permitted
-from recipes.ctl.inventory.config_form import recorded_form
 from recipes.ctl.inventory.secret_mask import SecretMask
 from recipes.ctl.inventory.summaries import as_text
 from recipes.ctl.operations.config_checks import check_document, check_values

@@ -23,7 +23,7 @@ from recipes.config.documents.document import HIDDEN, HIDDEN_CHANGED, any_text, 
 from recipes.config.documents.history import recorded_secrets
 from recipes.config.json_schema.redaction import NOT_SHOWN, Redactor
 from recipes.config.keys import HISTORY, REFUSED, SCHEMA, STAGED
-from recipes.ctl.inventory.config_form import document_format
+from recipes.config.tools.config_form import document_format
 from recipes.errors import ClientError, CompactedError
 
 PROBES_MAX = 64

@@ -223,13 +223,14 @@ def test_an_edit_repeats_only_the_server_campaigns_that_it_can_affect(
     assert {name for name in before if fingerprint(root, INPUTS[name]) != before[name]} == repeated
 
 
+# The prompt is escaped, because the project's own doctests would otherwise expect to run this example.
 DOCUMENTED = '''"""A module."""
 LIMIT = 5
 """A constant."""
 def double(number):
     """Return twice a number.
 
-    >>> double(1)
+    \x3e>> double(1)
     2
     """
     # A comment.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from kvserver.errors import Code
 from recipes import Client, ClientError, Service
 from recipes.jobs.cron.former_names import FormerNames
+from tests.recipes.ctl.inventory.test_commands import kvctl
 from tests.recipes.jobs.test_cron import Clock, clock
 from tests.support.waiting import eventually
 
@@ -80,6 +82,24 @@ async def test_neither_name_repeats_a_run_however_often_the_rename_is_rolled_bac
     assert [words[1:4] for words in advised] == [
         ["cron", "trigger", f"shop.{job}"] for job in ("bill", "bill", "charge")
     ]
+
+
+@pytest.mark.slow
+async def test_advised_command_makes_the_run_that_was_not_caught_up(releases, endpoint, namespace, caplog):
+    await releases.run(1, 0, "bill")
+    await releases.run(2, 0, "report")
+    assert await releases.run(2, 20, "bill") == []
+    _, *command = shlex.split(caplog.records[-1].getMessage().split("`")[1])
+    svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600)
+    ran = []
+
+    @svc.cron(NIGHTLY)
+    async def bill() -> None:
+        ran.append("bill")
+
+    async with svc:
+        await asyncio.to_thread(kvctl, endpoint, *command)
+        await eventually(lambda: ran == ["bill"])
 
 
 async def test_old_name_that_has_never_run_does_not_repeat_the_run(releases):

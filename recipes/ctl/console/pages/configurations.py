@@ -16,6 +16,7 @@ from recipes.config.reader import HISTORY_VERSIONS
 from recipes.config.reporting.reports import ConfigRefusal
 from recipes.config.reporting.status import notes_on
 from recipes.config.store import ConfigStore
+from recipes.config.tools.config_form import recorded_form
 from recipes.config.tools.in_place_store import InPlaceStore
 from recipes.config.tools.processes import ProcessList
 from recipes.config.tools.stored_bases import merged_view
@@ -27,7 +28,6 @@ from recipes.ctl.console.pages.flags import read_flags, requested_change
 from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.ctl.console.urls import RequestError
-from recipes.ctl.inventory.config_form import recorded_form
 from recipes.ctl.inventory.configurations import below, locate
 from recipes.ctl.inventory.key_classifier import RecipeKind
 

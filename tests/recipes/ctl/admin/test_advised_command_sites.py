@@ -35,6 +35,7 @@ RUN_ELSEWHERE = {
     "start_checks: role grant-recipe": "ctl/inventory/test_topic_grants.py",
     "locks: elections": "ctl/inventory/test_commands.py",
     "undelete: undelete": "ctl/admin/test_undelete.py",
+    "cron: cron trigger": "service/test_cron_rollback.py",
     "job_attempt: queue cancel": "ctl/admin/test_problems.py",
     "delivery: topics skip": "ctl/admin/test_problems.py",
     "loss_report: topics resume": "ctl/admin/test_problems.py",

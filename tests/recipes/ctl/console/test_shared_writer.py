@@ -12,8 +12,8 @@ import pydantic
 import pytest
 
 from recipes import Client, ConfigStore, Flag, HotConfig
+from recipes.config.tools.config_form import recorded_form
 from recipes.ctl.console.pages import configurations
-from recipes.ctl.inventory.config_form import recorded_form
 from recipes.ctl.operations.config_checks import PROGRAM_VALUE
 from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 from tests.recipes.ctl.admin.test_config import both_outputs, schema_of
