@@ -22,6 +22,8 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from functools import partial
+from operator import is_not
 from typing import Any, Protocol
 from weakref import WeakSet
 
@@ -114,7 +116,7 @@ class Block(EnclosingBlock):
     def is_lost(self) -> bool:
         """Whether the lock is lost, or was lost when an async block ended."""
         if not self.is_open:
-            return self.has_abandoned_work
+            return self.has_effect
         # Do not ask `held.lost`. At exit it is set early, while the lock still protects a daemon thread's last write.
         return not (self._held._given_up or all(contender.is_held for contender in self._contenders))
 
@@ -199,8 +201,8 @@ class Block(EnclosingBlock):
             self._close()
 
     def _close(self) -> None:
-        self.has_abandoned_work = self._task is not None and self.is_lost
-        if self.has_abandoned_work:
+        self.has_effect = self._task is not None and self.is_lost
+        if self.has_effect:
             self._abandoned_calls = self._running_calls()
         else:
             self.observers.clear()
@@ -208,7 +210,7 @@ class Block(EnclosingBlock):
         _pooled.pop(self, None)
         vars(self._held).pop("_block", None)
         if self in (blocks := enclosing_blocks.get()):
-            enclosing_blocks.set(tuple(block for block in blocks if block is not self))
+            enclosing_blocks.set(tuple(filter(partial(is_not, self), blocks)))
 
 
 def current_blocks() -> Sequence[Block]:
