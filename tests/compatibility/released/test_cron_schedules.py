@@ -61,4 +61,6 @@ def test_old_release_cron_job_keeps_firing_after_the_current_release_records_mis
         found = [*times(ROOT, node, count=1), *times(checkout(LATEST), node)]
         records = [item.text for item in kv.range("fires/report/", prefix=True)]
     assert found == sorted(set(found))
-    assert [record.endswith("missed") for record in records] == [True] * 10 + [False] * 3
+    # The second process records further missed runs if its start takes longer than the job's interval.
+    is_missed = [record.endswith("missed") for record in records]
+    assert (is_missed[:11], is_missed.count(False)) == ([True] * 10 + [False], 3)
