@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NoReturn
 
-from recipes.service.declarations.service_lock import BaseServiceLock
+from recipes.service.locks.service_lock import BaseServiceLock
 from recipes.sync.bridge import wrap
 from recipes.sync.locks import lock, semaphore  # noqa: F401 - wrap() must not import them in a signal handler
 from recipes.sync.locks.fencing import Held

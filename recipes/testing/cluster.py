@@ -20,10 +20,10 @@ from pathlib import Path
 from types import TracebackType
 
 from kvserver.system.processes import child_options, set_paused, stop_process
-from recipes._runtime.temporary_stores import temporary_store
 from recipes.client.client import Client
 from recipes.client.transport.tls import Tls
 from recipes.errors import ClientError
+from recipes.integrations._outbox.temporary_stores import temporary_store
 from recipes.testing.network import Network
 from recipes.testing.starting import start_in_thread
 

@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 
 from kvserver.system.runtime import SystemClock
 from recipes._runtime.event_loops.resilient_loop import Resilient
-from recipes._runtime.temporary_stores import temporary_store
 from recipes.client.client import Client
+from recipes.integrations._outbox.temporary_stores import temporary_store
 from recipes.testing.starting import start_in_thread
 
 START_SECONDS_MAX = 60.0

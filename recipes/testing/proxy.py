@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from contextlib import ExitStack, suppress
 from types import TracebackType
 
-from recipes._runtime.temporary_stores import is_temporary, temporary_store
+from recipes.integrations._outbox.temporary_stores import is_temporary, temporary_store
 
 CHUNK_BYTES = 65536
 

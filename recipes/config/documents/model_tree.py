@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import sys
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar, cast
@@ -15,6 +16,12 @@ T = TypeVar("T")
 
 SCALARS = frozenset((str, int, float, bool, type(None)))
 """The types of most values, which have no parts."""
+
+
+def is_settings(kind: type) -> bool:
+    """Return whether a class is a pydantic-settings model, without importing that optional package."""
+    module = sys.modules.get("pydantic_settings")
+    return module is not None and issubclass(kind, module.BaseSettings)
 
 
 class DeclaredField(NamedTuple):

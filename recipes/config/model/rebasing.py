@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from recipes.config.documents.document import Path
 from recipes.config.documents.model_tree import declared_fields, parts_of, with_parts
 from recipes.config.model.input_tree import is_equal, is_model
-from recipes.config.model.model_secrets import leaves_of
+from recipes.config.secrets.model_secrets import leaves_of
 
 T = TypeVar("T")
 

@@ -10,6 +10,7 @@ from typing import Any, cast
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import CoreSchema, core_schema
 
+from recipes.config.documents.model_tree import is_settings
 from recipes.config.json_schema.field_type import ACCEPTED_MARK, ALIASES_MARK, ANY_CASE_MARK, PARSED_MARK
 from recipes.config.json_schema.schema import PRESETS_MARK
 from recipes.config.json_schema.string_formats import FORMAT_MARK, SCHEMES_MARK
@@ -18,12 +19,6 @@ from recipes.config.model.presets import WHOLE, describe_default, entry_digests
 
 _APPLICATION_HOOK_MODULES = ("pydantic._internal._decorators_v1", "pydantic.main", "pydantic.type_adapter")
 """The modules of pydantic's wrappers for ``@validator`` and ``@root_validator``, and of its methods that parse."""
-
-
-def is_settings(kind: type) -> bool:
-    """Return whether a class is a pydantic-settings model, without importing that optional package."""
-    module = sys.modules.get("pydantic_settings")
-    return module is not None and issubclass(kind, module.BaseSettings)
 
 
 class LenientSchemaGenerator(GenerateJsonSchema):

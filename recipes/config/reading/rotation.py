@@ -13,9 +13,9 @@ from typing import Generic
 from recipes.client.types import Json
 from recipes.config.documents.document import Path, Raw
 from recipes.config.model.binding import Model
-from recipes.config.model.secret_files import Contents, FileField, Reading, Stamp
 from recipes.config.reading.comparison import differs
 from recipes.config.reading.loader import Invalid, LoadedConfig, Loader
+from recipes.config.secrets.secret_files import Contents, FileField, Reading, Stamp
 
 POLL_SECONDS = 1.0
 """How often the files are checked. A change counts at the second check that finds it, so a half-written file does not.

@@ -18,8 +18,8 @@ from recipes.client.txn import Compare, Delete, Get, ModRevision, Operation, Put
 from recipes.client.types import Json, KeyValue
 from recipes.config.json_schema.bases import BASES_MARK, DEPENDENTS_MARK, dependents_in
 from recipes.config.json_schema.schema import PRESETS_MARK, field_paths, properties_at
-from recipes.config.json_schema.secret_fields import with_secrets_of
 from recipes.config.keys import models_prefix, readers_prefix, schema_key
+from recipes.config.secrets.secret_fields import with_secrets_of
 
 MODELS_MAX = 50
 """How many models of one configuration are compared in one txn."""

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import yaml
 
-from recipes._runtime.alignment import differences
 from recipes.client.types import Json
+from recipes.config.documents.alignment import differences
 from recipes.config.documents.document import DocumentFormat, Path, read_document, write_document
 from recipes.config.documents.syntax import Dumper
 from recipes.config.tools.positions import Node, comments, locate

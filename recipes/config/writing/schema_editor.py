@@ -37,7 +37,6 @@ from recipes.config.json_schema.bases import bases_in, check_inherited_lists, de
 from recipes.config.json_schema.editing import assign, assignments, for_tree, is_about, lost_nulls
 from recipes.config.json_schema.field_names import path_of
 from recipes.config.json_schema.field_type import ALIASES_MARK, PARSED_MARK, FieldType, no_such_field
-from recipes.config.json_schema.redaction import TYPO_SIMILARITY_MIN, Redactor
 from recipes.config.json_schema.schema import Schema, is_flag, problems, properties_at, rules_at
 from recipes.config.json_schema.string_formats import has_type
 from recipes.config.keys import schema_key
@@ -51,6 +50,7 @@ from recipes.config.model.presets import (
     shared_default,
     without_flag_defaults,
 )
+from recipes.config.secrets.redaction import TYPO_SIMILARITY_MIN, Redactor
 
 
 @dataclass(frozen=True, slots=True)

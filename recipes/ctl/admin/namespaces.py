@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
+from recipes._core.quantities import many
 from recipes._runtime.arguments import plain_name
 from recipes._runtime.loggers import get_logger
-from recipes._runtime.quantities import many
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.ctl.core.application import connected

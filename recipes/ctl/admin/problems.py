@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 
+from recipes._core.quantities import length, many
 from recipes._runtime.kvctl_command import kvctl_command
-from recipes._runtime.quantities import length, many
 from recipes.client.types import Json
 from recipes.ctl.admin.console import connection_of
 from recipes.ctl.core.application import connected, is_table_on_terminal, one_name, show

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from recipes._core.quantities import length, many, size
 from recipes._runtime.kvctl_command import kvctl_command
-from recipes._runtime.quantities import length, many, size
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete

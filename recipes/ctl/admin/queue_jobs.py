@@ -8,7 +8,7 @@ import time
 from datetime import UTC, datetime
 
 from kvserver.system.textfile import readable
-from recipes._runtime.quantities import length
+from recipes._core.quantities import length
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.admin.namespaces import listed

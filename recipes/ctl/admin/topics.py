@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from kvserver.system.textfile import readable
-from recipes._runtime.quantities import many
+from recipes._core.quantities import many
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete

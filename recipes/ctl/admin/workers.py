@@ -6,7 +6,7 @@ import time
 from dataclasses import asdict
 from functools import cache
 
-from recipes._runtime.quantities import length
+from recipes._core.quantities import length
 from recipes.client.types import Json
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show

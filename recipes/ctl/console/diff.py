@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from recipes._runtime.alignment import common_ends, hunks
+from recipes.config.documents.alignment import common_ends, hunks
 from recipes.ctl.console.formatting import many
 from recipes.ctl.console.values import full_text, hexadecimal
 from recipes.ctl.inventory.summaries import as_text

@@ -5,10 +5,10 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from kvserver.system.textfile import readable as readable
-from recipes._runtime.quantities import count as count
-from recipes._runtime.quantities import length as length
-from recipes._runtime.quantities import many as many
-from recipes._runtime.quantities import size as size
+from recipes._core.quantities import count as count
+from recipes._core.quantities import length as length
+from recipes._core.quantities import many as many
+from recipes._core.quantities import size as size
 from recipes.ctl.inventory.summaries import handler_counts as handler_counts
 from recipes.ctl.inventory.timeline import Span
 

@@ -10,7 +10,7 @@ import json
 import re
 from itertools import pairwise
 
-from recipes._runtime.alignment import differences
+from recipes.config.documents.alignment import differences
 from recipes.config.documents.document import DocumentFormat
 
 _PART = re.compile(r'"(?:[^"\\]|\\.)*"|[{}\[\],:]|[^\s{}\[\],:"]+')

@@ -10,7 +10,7 @@ import re
 from enum import Enum
 from typing import NamedTuple
 
-from recipes._runtime.quantities import many
+from recipes._core.quantities import many
 from recipes.config.keys import CONFIG_PATTERN
 from recipes.discovery.keys import SERVICE_PATTERNS, SERVICES
 from recipes.jobs.cron.keys import CRON_PATTERNS

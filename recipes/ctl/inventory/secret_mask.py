@@ -13,7 +13,7 @@ from itertools import islice
 
 from kvserver.errors import Code
 from kvserver.proto.kv_pb2 import KeyValue
-from recipes._runtime.url_passwords import hide_url_passwords, url_passwords
+from recipes._core.url_passwords import hide_url_passwords, url_passwords
 from recipes.client.client import Client
 from recipes.client.key_ranges import resolve, to_bytes, to_text
 from recipes.client.pagination import list_range
@@ -21,8 +21,8 @@ from recipes.client.txn import Get
 from recipes.client.types import Json
 from recipes.config.documents.document import HIDDEN, HIDDEN_CHANGED, any_text, nest
 from recipes.config.documents.history import recorded_secrets
-from recipes.config.json_schema.redaction import NOT_SHOWN, Redactor
 from recipes.config.keys import HISTORY, REFUSED, SCHEMA, STAGED
+from recipes.config.secrets.redaction import NOT_SHOWN, Redactor
 from recipes.config.tools.config_form import document_format
 from recipes.errors import ClientError, CompactedError
 

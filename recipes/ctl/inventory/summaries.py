@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from kvserver.system.textfile import readable
-from recipes._runtime.quantities import many
+from recipes._core.quantities import many
 
 BRIEF_CHARS_MAX = 400
 BRIEF_BYTES_MAX = 32

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from recipes._runtime.alignment import common_ends, differences
+from recipes.config.documents.alignment import common_ends, differences
 from recipes.ctl.core.gotext import quote
 
 SHOWN_BYTES = 100

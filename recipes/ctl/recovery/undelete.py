@@ -12,8 +12,8 @@ from typing import NamedTuple
 from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto.times_pb2 import Bracket
 from kvserver.system.bounded_input import read_line
+from recipes._core.quantities import many
 from recipes._runtime.kvctl_command import kvctl_command
-from recipes._runtime.quantities import many
 from recipes.client.client import Client
 from recipes.client.key_ranges import resolve
 from recipes.client.pagination import list_range

@@ -18,7 +18,7 @@ from typing import Protocol
 from zoneinfo import ZoneInfo
 
 from recipes._runtime.arguments import whole_seconds
-from recipes._runtime.time_zones import named_zone, to_utc
+from recipes.jobs.time_zones import named_zone, to_utc
 
 DAYS_AHEAD_MAX = 40 * 366
 """Search limit for the next time: 29 February may be 8 years away, or 40 if it must also be a Sunday."""
@@ -142,7 +142,7 @@ class CronExpression:
     Args:
         expression: Five fields, or an alias such as ``@daily``.
         zone: The time zone in which the expression is evaluated. See
-            :func:`~recipes._runtime.time_zones.standard_zone`.
+            :func:`~recipes.jobs.time_zones.standard_zone`.
 
     Attributes:
         surprises: Warnings about misleading fields, each with a suggested fix.

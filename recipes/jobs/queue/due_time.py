@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from recipes._runtime.time_zones import with_standard_zone
 from recipes.client.server_clock import servers_now
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX
 from recipes.jobs.queue.store import QueueStore
+from recipes.jobs.time_zones import with_standard_zone
 
 DEFERRAL_SECONDS_MIN = 1.0
 DEFERRAL_SECONDS_MAX = 60.0

@@ -1,4 +1,4 @@
-"""What all kinds of handlers have in common: signatures, records, hooks, locks, and which ones a process runs.
+"""What all kinds of handlers have in common: signatures, records, hooks, and which ones a process runs.
 
 Start with ``declaration_record.py``.
 """

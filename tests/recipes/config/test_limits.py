@@ -14,9 +14,9 @@ from recipes import Client, ConfigInvalidError, HotConfig
 from recipes.config.documents.document import DocumentFormat, read_document
 from recipes.config.documents.limits import DEPTH_MAX, VALUES_MAX
 from recipes.config.documents.syntax import Loader
-from recipes.config.json_schema.redaction import Redactor
 from recipes.config.json_schema.schema import examine
 from recipes.config.model.binding import Binding
+from recipes.config.secrets.redaction import Redactor
 from recipes.ctl.console.values import show
 from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 from tests.support.waiting import eventually

@@ -16,9 +16,9 @@ import yaml
 from pydantic import AliasChoices, BaseModel, Field, SecretStr, field_validator, model_validator
 
 from recipes.config.documents.document import has_field, read_document
-from recipes.config.json_schema.redaction import _copies
 from recipes.config.model.binding import Binding
 from recipes.config.reading.loader import LoadedConfig, Loader
+from recipes.config.secrets.redaction import _copies
 from tests.recipes.config.writer import Writer
 
 

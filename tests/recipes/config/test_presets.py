@@ -24,8 +24,8 @@ from pydantic import (
 
 from recipes import Flag
 from recipes.config.documents.document import DocumentFormat, Path, walk, write_document
-from recipes.config.json_schema.redaction import Redactor
 from recipes.config.model.binding import Binding, raw_of, to_plain
+from recipes.config.secrets.redaction import Redactor
 from recipes.config.writing.schema_editor import SchemaEditor
 
 NUMBERS = st.integers(1, 3)

@@ -323,7 +323,7 @@ async def test_secret_of_the_same_length_rotates_where_ctime_is_the_time_of_crea
     stat = os.stat
     os.utime(folder / "token", (1, 1))
     monkeypatch.setattr(
-        "recipes.config.model.secret_files.os", SimpleNamespace(**vars(os) | {"stat": stat_as_on_windows})
+        "recipes.config.secrets.secret_files.os", SimpleNamespace(**vars(os) | {"stat": stat_as_on_windows})
     )
     async with HotConfig(kv, "c", model=model, default=model()) as settings:
         (folder / "token").write_text("other-token")

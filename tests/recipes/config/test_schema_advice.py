@@ -25,9 +25,9 @@ from pydantic import (
 from pydantic_settings import BaseSettings
 
 from recipes import Client, ConfigStore
-from recipes.config.json_schema.redaction import Redactor
 from recipes.config.json_schema.schema import SchemaReport, examine
 from recipes.config.model.binding import Binding
+from recipes.config.secrets.redaction import Redactor
 from tests.recipes.config.commands import config, store_schemas
 from tests.recipes.ctl.admin.test_admin import Kvctl
 

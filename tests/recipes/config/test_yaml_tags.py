@@ -10,10 +10,10 @@ from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, SecretBytes, cre
 from recipes import ConfigInvalidError
 from recipes.config.documents.document import read_document, write_document
 from recipes.config.json_schema.bases import Base
-from recipes.config.json_schema.redaction import Redactor
 from recipes.config.json_schema.schema import problems
 from recipes.config.model.binding import Binding
 from recipes.config.reading.loader import Loader
+from recipes.config.secrets.redaction import Redactor
 
 
 class Probe(BaseModel):

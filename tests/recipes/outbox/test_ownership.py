@@ -241,7 +241,8 @@ def test_store_of_a_test_leaves_no_record_for_the_next_test(open_shop, sqlite_ur
 async def test_child_process_recognises_the_store_of_a_test_and_its_proxy():
     def recognised(*endpoints: str) -> str:
         ports = [int(endpoint.rpartition(":")[2]) for endpoint in endpoints]
-        code = f"from recipes._runtime.temporary_stores import is_temporary; print(*map(is_temporary, {ports}))"
+        module = "recipes.integrations._outbox.temporary_stores"
+        code = f"from {module} import is_temporary; print(*map(is_temporary, {ports}))"
         return subprocess.check_output([sys.executable, "-c", code], text=True).strip()
 
     async with EmbeddedNode() as node, FaultProxy(node.endpoint) as proxy:

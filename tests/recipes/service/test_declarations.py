@@ -15,7 +15,7 @@ import pytest
 import recipes.sync
 from recipes import Delivery, Fire, HeldLock, Job, Service
 from recipes.service.handlers.handler_signature import HandlerSignature
-from recipes.service.handlers.lock_name import LockNameTemplate
+from recipes.service.locks.lock_name import LockNameTemplate
 
 if TYPE_CHECKING:
     from decimal import Decimal

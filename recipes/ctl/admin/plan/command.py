@@ -9,7 +9,7 @@ from contextlib import ExitStack, redirect_stdout
 from dataclasses import asdict
 from typing import Any
 
-from recipes._runtime.quantities import many
+from recipes._core.quantities import many
 from recipes.ctl.admin.plan.checks import make_plan
 from recipes.ctl.admin.plan.findings import Finding, Plan, listed
 from recipes.ctl.core.application import print_json

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection, Sequence
 
 from recipes._core.live_scan import live_scan
-from recipes._runtime.quantities import many
+from recipes._core.quantities import many
 from recipes.client.client import Client
 from recipes.client.types import KeyValue
 from recipes.ctl.admin.plan.findings import Finding, Plan, listed

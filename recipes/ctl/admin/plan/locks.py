@@ -12,7 +12,7 @@ from recipes.ctl.admin.plan.findings import Finding, Plan
 from recipes.ctl.inventory.service_grants import is_unbounded
 from recipes.locks.keys import PERMITS, limit_in, queue_of
 from recipes.locks.leased_range import leased_keys
-from recipes.service.lock_grant import lock_prefix
+from recipes.service.locks.lock_grant import lock_prefix
 from recipes.service.recipe_use import RecipeUse
 
 

@@ -6,7 +6,7 @@ import math
 from dataclasses import replace
 
 from recipes._core.live_scan import live_scan
-from recipes._runtime.quantities import many
+from recipes._core.quantities import many
 from recipes.client.client import Client
 from recipes.ctl.admin.plan.findings import Finding, Plan
 from recipes.pubsub.keys import TopicKeys

@@ -7,7 +7,7 @@ import random
 from collections.abc import AsyncIterable, Callable, Sequence
 from dataclasses import dataclass
 
-from recipes._runtime.quantities import many
+from recipes._core.quantities import many
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
+from recipes._core.quantities import many
 from recipes._runtime.kvctl_command import kvctl_command
-from recipes._runtime.quantities import many
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.ctl.admin.plan.findings import Finding, Plan

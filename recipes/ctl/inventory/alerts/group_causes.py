@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from recipes._core.quantities import length, many, size
 from recipes._runtime.kvctl_command import kvctl_command
-from recipes._runtime.quantities import length, many, size
 from recipes.ctl.inventory.alerts.queue_causes import Cause
 from recipes.ctl.inventory.group_state import NO_MEMBER, GroupState
 from recipes.ctl.inventory.growth import memberless_advice

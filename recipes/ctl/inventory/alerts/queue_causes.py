@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from recipes._runtime.quantities import count, length, many
+from recipes._core.quantities import count, length, many
 from recipes.ctl.inventory.queue_state import BusySlots, QueueState
 from recipes.ctl.inventory.roster import Absence
 

@@ -10,9 +10,9 @@ from contextlib import suppress
 
 from kvserver.system.sd_notify import notify_ready
 from kvserver.system.textfile import readable
-from recipes._runtime.alignment import unified_diff
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
+from recipes.config.documents.alignment import unified_diff
 from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_INVALID_INPUT, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.sidecar.resolver import HostResolver

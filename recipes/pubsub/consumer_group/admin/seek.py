@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 from typing import Literal, NamedTuple, TypeAlias
 
 from recipes._core.live_scan import live_scan
+from recipes._core.quantities import many
 from recipes._runtime.arguments import whole_number
 from recipes._runtime.kvctl_command import kvctl_command
-from recipes._runtime.quantities import many
 from recipes.client.client import Client
 from recipes.client.txn import CreateRevision
 from recipes.errors import InUseError, RecipeError

@@ -26,7 +26,7 @@ from recipes.errors import AcquireTimeoutError, SessionLostError
 from recipes.integrations._outbox.tables import MissingTableError
 from recipes.integrations.django.fence import fence
 from recipes.locks.transactions import transaction as kept_locks
-from recipes.service.declarations import lock_in_transaction
+from recipes.service.locks import lock_in_transaction
 from tests.recipes.locks.django_site.bank import add_one, add_one_async, balance_of, open_account, svc
 from tests.support.processes import NodeProcess
 from tests.support.waiting import SECONDS_MAX, until

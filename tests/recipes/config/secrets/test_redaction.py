@@ -12,9 +12,9 @@ from pydantic import AliasChoices, AliasPath, BaseModel, Field, SecretStr
 
 from kvserver.proto.kv_pb2 import KeyValue
 from recipes.config.documents.document import DocumentFormat, read_document, write_document
-from recipes.config.json_schema.redaction import NOT_SHOWN, Redactor
 from recipes.config.model.binding import Binding
 from recipes.config.reading.loader import Loader
+from recipes.config.secrets.redaction import NOT_SHOWN, Redactor
 from recipes.ctl.inventory.secret_mask import SecretMask
 from recipes.errors import ConfigInvalidError
 

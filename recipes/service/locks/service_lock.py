@@ -30,12 +30,12 @@ from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
 from recipes.locks.self_wait import declared_as
 from recipes.locks.transactions.kept_acquisition import note_transactions
-from recipes.service.declarations.lock_in_transaction import for_callers_transaction
 from recipes.service.handlers.blocking_view import BlockingView
 from recipes.service.handlers.deferred_code import AnyFuture
-from recipes.service.handlers.lock_name import fill_template, has_memory_address, warn_if_unfilled
-from recipes.service.handlers.nested_locks import LockedCall
-from recipes.service.lock_grant import advise_for_template
+from recipes.service.locks.lock_grant import advise_for_template
+from recipes.service.locks.lock_in_transaction import for_callers_transaction
+from recipes.service.locks.lock_name import fill_template, has_memory_address, warn_if_unfilled
+from recipes.service.locks.nested_locks import LockedCall
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.runtime import Runtime
 

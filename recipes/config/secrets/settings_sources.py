@@ -17,8 +17,7 @@ from typing import Any, TypeAlias
 import pydantic
 
 from recipes.config.documents.document import Path
-from recipes.config.documents.model_tree import parts_of
-from recipes.config.model.schema_generator import is_settings
+from recipes.config.documents.model_tree import is_settings, parts_of
 
 _MARKER = "730914628517"
 """Digits are still recognizable after a source has changed the case or the type of a value."""

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from recipes import AcquireTimeoutError, Client, HeldLock, Lock, Service, SessionLostError, sync
-from recipes.service.handlers.nested_locks import LockedCall
+from recipes.service.locks.nested_locks import LockedCall
 from tests.support.waiting import eventually
 
 

@@ -24,8 +24,8 @@ from recipes.config.documents.document import Path, has_field, is_inside, value_
 from recipes.config.documents.model_tree import SCALARS, declared_fields, editable_copy, parts_of
 from recipes.config.json_schema.bases import merge
 from recipes.config.json_schema.editing import assign
-from recipes.config.model.own_secrets import texts_in
-from recipes.config.model.settings_sources import (
+from recipes.config.secrets.own_secrets import texts_in
+from recipes.config.secrets.settings_sources import (
     WITHOUT_FILES,
     as_directories,
     create_without_files,

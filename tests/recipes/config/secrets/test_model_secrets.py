@@ -30,8 +30,8 @@ from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from recipes import Client, HotConfig
 from recipes.config.model.binding import Binding
-from recipes.config.model.model_secrets import secrets_in
 from recipes.config.reading.loader import Loader
+from recipes.config.secrets.model_secrets import secrets_in
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.one_server_suffices

@@ -11,9 +11,9 @@ import pytz
 from dateutil import tz
 
 from recipes import Client, Cron, Service
-from recipes._runtime.time_zones import named_zone, standard_zone
 from recipes.jobs.cron.schedule import CronExpression
 from recipes.jobs.queue.due_time import check_due_time
+from recipes.jobs.time_zones import named_zone, standard_zone
 
 BERLIN = ZoneInfo("Europe/Berlin")
 NAMED = {"zoneinfo": BERLIN, "pytz": pytz.timezone("Europe/Berlin"), "dateutil": tz.gettz("Europe/Berlin")}
@@ -80,6 +80,6 @@ def test_unknown_zone_of_a_cron_job_is_an_invalid_argument(name: str) -> None:
 
 def test_zone_whose_file_cannot_be_read_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     """With the package tzdata, which may not be installed, a region's name makes ``zoneinfo`` open a directory."""
-    monkeypatch.setattr("recipes._runtime.time_zones.ZoneInfo", Mock(side_effect=IsADirectoryError))
+    monkeypatch.setattr("recipes.jobs.time_zones.ZoneInfo", Mock(side_effect=IsADirectoryError))
     with pytest.raises(ValueError, match=r"^zone='Europe': unknown time zone"):
         named_zone("Europe")

@@ -20,9 +20,8 @@ from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 from pydantic.fields import FieldInfo
 
 from recipes.config.documents.document import Path, secrets_below
-from recipes.config.documents.model_tree import SCALARS, declared_fields, parts_of
-from recipes.config.json_schema.redaction import without_secrets
-from recipes.config.model.schema_generator import is_settings
+from recipes.config.documents.model_tree import SCALARS, declared_fields, is_settings, parts_of
+from recipes.config.secrets.redaction import without_secrets
 
 _ALL_SECRET: tuple[Path, ...] = ((),)
 

@@ -15,8 +15,8 @@ from recipes import Client, sync
 from recipes.config.internals import reader_record, readers_of, service_config
 from recipes.config.json_schema.bases import Base
 from recipes.config.model.binding import Binding, raw_of
-from recipes.config.model.settings_sources import strings_skip_sources
 from recipes.config.reading.loader import LoadedConfig, Loader
+from recipes.config.secrets.settings_sources import strings_skip_sources
 from tests.recipes.config.commands import config
 from tests.recipes.config.network import problems_of
 from tests.recipes.ctl.admin.test_admin import Kvctl

@@ -14,8 +14,6 @@ from recipes._runtime.callables import deferred_kind, function_name
 from recipes._runtime.event_loops.loop_bypass import running_loop
 from recipes._runtime.loggers import for_recipe, get_logger
 from recipes.errors import AcquireTimeoutError, is_outage
-from recipes.service.declarations.lock_cancellation import run_shielded
-from recipes.service.declarations.service_lock import LockSpec
 from recipes.service.handlers.blocking_view import as_annotated
 from recipes.service.handlers.deferred_code import (
     check_has_run,
@@ -25,8 +23,10 @@ from recipes.service.handlers.deferred_code import (
     runs_hidden_code,
 )
 from recipes.service.handlers.handler_signature import C, F, HandlerSignature, P, R
-from recipes.service.handlers.lock_name import LockNameTemplate
-from recipes.service.handlers.nested_locks import LOCKED
+from recipes.service.locks.lock_cancellation import run_shielded
+from recipes.service.locks.lock_name import LockNameTemplate
+from recipes.service.locks.nested_locks import LOCKED
+from recipes.service.locks.service_lock import LockSpec
 from recipes.service.recipe_use import RecipeUse
 
 if TYPE_CHECKING:

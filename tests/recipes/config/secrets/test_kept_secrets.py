@@ -7,7 +7,7 @@ import pytest_asyncio
 from pydantic import BaseModel, SecretStr
 
 from recipes import Client, ConfigInvalidError, ConfigStore, HotConfig
-from recipes.config.writing.kept_secrets import keep_secrets
+from recipes.config.secrets.kept_secrets import keep_secrets
 from tests.recipes.config.commands import config, store_schemas
 from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl
 

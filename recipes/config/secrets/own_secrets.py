@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 from recipes.client.types import Json
 from recipes.config.documents.document import Path, has_field, walk
-from recipes.config.json_schema.redaction import COPY_CHARS_MIN
-from recipes.config.model.model_secrets import Leaf, leaves_of, placeholder_values
+from recipes.config.secrets.model_secrets import Leaf, leaves_of, placeholder_values
+from recipes.config.secrets.redaction import COPY_CHARS_MIN
 
 REMEMBERED_MAX = 10_000
 """Bounds the memory, because a validator may generate a new secret at each reload. The oldest are forgotten first."""

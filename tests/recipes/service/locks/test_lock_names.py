@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from recipes import Service, sync
-from recipes.service.handlers import lock_name
+from recipes.service.locks import lock_name
 from recipes.service.recipe_use import RecipeUse
 
 Plan = Enum("Plan", {"FREE": "free"}, type=str)

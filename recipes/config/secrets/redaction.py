@@ -26,7 +26,7 @@ from functools import reduce
 
 import yaml
 
-from recipes._runtime.url_passwords import hide_url_passwords, url_passwords
+from recipes._core.url_passwords import hide_url_passwords, url_passwords
 from recipes.client.types import Json
 from recipes.config.documents.document import (
     HIDDEN,
@@ -44,7 +44,7 @@ from recipes.config.documents.document import (
 )
 from recipes.config.documents.syntax import Loader
 from recipes.config.json_schema.schema import Schema, unknown_fields
-from recipes.config.json_schema.secret_fields import field_name, secret_paths
+from recipes.config.secrets.secret_fields import field_name, secret_paths
 
 NOT_SHOWN = "(not shown: the document has secrets and cannot be parsed to redact them)\n"
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from recipes._runtime.alignment import SEARCHED_ITEMS_MAX, differences, unified_diff
+from recipes.config.documents.alignment import SEARCHED_ITEMS_MAX, differences, unified_diff
 from recipes.ctl.recovery.keydiff import key_lines
 
 
