@@ -6,9 +6,7 @@ Without them, the subscribers' pages would make the server reject the applicatio
 from __future__ import annotations
 
 import asyncio
-from weakref import WeakSet, WeakValueDictionary
-
-from recipes.client.client import Client
+from weakref import WeakSet
 
 REPLAY_READS_MAX = 8
 """How many subscribers read a page concurrently. A server rejects requests while 128 MiB of responses are unread."""
@@ -33,13 +31,3 @@ class ReplayBudget:
     def page_bytes(self) -> int:
         """Each reader's share of the bytes."""
         return REPLAY_BYTES // max(1, len(self.readers))
-
-
-_budgets: WeakValueDictionary[object, ReplayBudget] = WeakValueDictionary()
-
-
-def join_replay(client: Client, reader: object) -> ReplayBudget:
-    """Return the client's budget, with ``reader`` among its readers."""
-    budget = _budgets.setdefault((client._core, asyncio.get_running_loop()), ReplayBudget())
-    budget.readers.add(reader)
-    return budget

@@ -16,8 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Generic, TypeVar
-from weakref import WeakValueDictionary
+from typing import Generic, TypeVar
 
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2
@@ -26,6 +25,7 @@ from recipes.client.client import Client
 from recipes.client.transport.watch import WatchHub, WatchSink, WatchSpec
 from recipes.client.watcher import EVENT_BYTES, QUEUE_BYTES_MAX, QUEUE_EVENTS_MAX, UNREAD_BYTES_MAX
 from recipes.errors import ClientError, ForkedError, RecipeError
+from recipes.pubsub.client_state import ClientState, state_of
 from recipes.pubsub.keys import Span
 
 T = TypeVar("T")
@@ -67,7 +67,7 @@ class Inbox(Generic[T]):
         self._changed = Condition("two readers share one subscriber, and each would miss messages: give each its own")
         first, end = (client.namespace + key for key in span)
         spec = WatchSpec(first, end, deletes=False, progress=True)
-        self._watch = _SharedWatch(self._hub, spec, len(client.namespace), decode, start_revision)
+        self._watch = _SharedWatch(self._hub, state_of(client), spec, len(client.namespace), decode, start_revision)
         self._watch.add(self)
 
     async def started(self) -> int:
@@ -120,11 +120,14 @@ class Inbox(Generic[T]):
 class _SharedWatch(WatchSink, Generic[T]):
     """One watch on the server, and the inboxes that it fills. A paused one has a single inbox."""
 
-    def __init__(self, hub: WatchHub, spec: WatchSpec, cut: int, decode: Decode[T], start_revision: int) -> None:
+    def __init__(
+        self, hub: WatchHub, state: ClientState, spec: WatchSpec, cut: int, decode: Decode[T], start_revision: int
+    ) -> None:
         self._hub = hub
+        self._state = state
         self._cut = cut
         self._decode = decode
-        self._identity = id(hub), spec.key, spec.range_end, cut, decode
+        self._identity = spec.key, spec.range_end, cut, decode
         self._inboxes: dict[Inbox[T], None] = {}
         self.subscription = hub.add(spec, self, start_revision)
 
@@ -162,7 +165,7 @@ class _SharedWatch(WatchSink, Generic[T]):
         if len(self._inboxes) > 1:
             self.remove(inbox)
             shared = self.subscription
-            _SharedWatch(self._hub, shared.spec, self._cut, self._decode, shared.next_revision).add(inbox)
+            _SharedWatch(self._hub, self._state, shared.spec, self._cut, self._decode, shared.next_revision).add(inbox)
         inbox._watch.subscription.pause()
 
     @property
@@ -171,12 +174,12 @@ class _SharedWatch(WatchSink, Generic[T]):
 
     def _merge(self) -> None:
         """Hand the inboxes over to the most advanced watch of this range, if this one has caught up with it."""
-        other = _most_advanced.get(self._identity)
+        other = self._state.most_advanced.get(self._identity)
         if other is self or not self._is_running:
             return
         revision = self.subscription.next_revision
         if other is None or not other._is_running or other.subscription.next_revision < revision:
-            _most_advanced[self._identity] = self
+            self._state.most_advanced[self._identity] = self
         elif other.subscription.next_revision == revision:
             for inbox in list(self._inboxes):
                 self.remove(inbox)
@@ -193,6 +196,3 @@ class _SharedWatch(WatchSink, Generic[T]):
             inbox._unread.clear()
             inbox.unread_bytes = 0
             inbox.loop = None
-
-
-_most_advanced: WeakValueDictionary[object, _SharedWatch[Any]] = WeakValueDictionary()

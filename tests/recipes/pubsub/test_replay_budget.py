@@ -9,6 +9,7 @@ import pytest
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes import Client, Topic
 from recipes.pubsub import replay_budget
+from recipes.pubsub.client_state import state_of
 from recipes.pubsub.subscriber import PAGE_MESSAGES_FIRST
 from tests.support.interceptor import Request, intercept
 
@@ -46,4 +47,4 @@ async def test_replaying_subscribers_take_turns_and_share_the_bytes(kv: Client, 
     assert await asyncio.gather(*(replay() for _ in range(SUBSCRIBERS))) == [list(range(MESSAGES))] * SUBSCRIBERS
     assert max(concurrent) == replay_budget.REPLAY_READS_MAX
     assert sorted(limits)[len(limits) // 2] < PAGE_MESSAGES_FIRST
-    assert not replay_budget._budgets
+    assert not state_of(kv).budgets
