@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvserver.errors import Code
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.txn import Get, ModRevision, Operation
 from recipes.client.types import KeyValue
-from recipes.errors import ClientError
 
 
 class RecordClaim:
@@ -47,11 +46,9 @@ class RecordClaim:
         # that a restore of the store has brought back.
         when = [] if is_new else [ModRevision(key) < self._written_at + 1]
         while True:
-            try:
-                result = await self._client.txn(when=when, then=[Get(key), *writes], otherwise=[Get(key)])
-            except ClientError as error:
-                if error.code != Code.PERMISSION_DENIED:
-                    raise
+            claim = self._client.txn(when=when, then=[Get(key), *writes], otherwise=[Get(key)])
+            result = await if_permitted(claim, None)
+            if result is None:
                 # A role that may only write cannot see whose record it replaces.
                 return (await self._client.txn(then=writes)).revision, None
             record = result.range(0).first

@@ -14,6 +14,7 @@ from kvserver.errors import Code
 from kvserver.proto import kv_pb2
 from kvserver.system.textfile import decode_text
 from recipes._core.mirror.file_cache import State
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.internals import store_mark
 from recipes.client.key_ranges import to_bytes
 from recipes.client.transport.store_identity import StoreMark
@@ -57,12 +58,10 @@ class Recollection:
             ClientError: The cluster is unreachable.
         """
         client = self._store._client
-        try:
-            result = await client.range(last_good_key(self._store.key))
+        result = await if_permitted(client.range(last_good_key(self._store.key)), None)
+        if result is not None:
             self._stored = LastGood.decode(result[0].value if len(result) else None)
-        except ClientError as error:
-            if error.code != Code.PERMISSION_DENIED:
-                raise
+        else:
             # The role may not cover the report keys. Read the document instead, because any response identifies the
             # store.
             result = await client.range(self._store._head, prefix=self._store._format is None, count_only=True)

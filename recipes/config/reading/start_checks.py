@@ -40,7 +40,7 @@ async def check_fallbacks(
 
 async def _user_of(layer: Layer, state: Stored, service: str) -> Report | None:
     """Return a running process of the service that has accepted the active version."""
-    records = await layer.store._if_permitted(readers_prefix(layer.key)) if service else []
+    records = await layer.store._read_reports(readers_prefix(layer.key)) if service else []
     for report in read_reports(records, (), state.active.version, newest_revision(state.rollout)):
         if report.status.service == service and report.status.state in ("current", "failed"):
             try:

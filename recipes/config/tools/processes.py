@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from kvserver.errors import Code
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.txn import Delete, Get, ModRevision
@@ -112,7 +113,10 @@ class ProcessList:
         denied = set(related.denied)
         expired = await self._expired({one.named_lease for one in own.reports} - {0})
         processes = [Process({store.key: one}) for one in own.reports if one.named_lease not in expired]
-        for key, layer in zip(others, await asyncio.gather(*map(_if_permitted, others.values())), strict=True):
+        # A role may cover the reports of a layer but not its history, without which they cannot be redacted.
+        unreadable = LayerReports([], [], is_denied=True)
+        reads = (if_permitted(read_layer_reports(store), unreadable) for store in others.values())
+        for key, layer in zip(others, await asyncio.gather(*reads), strict=True):
             if layer.is_denied:
                 denied.add(key)
             _join(processes, key, layer.reports)
@@ -171,16 +175,6 @@ async def live_leases(client: Client, leases: Collection[int]) -> dict[int, floa
 
     await asyncio.gather(*map(check, leases))
     return alive
-
-
-async def _if_permitted(store: ConfigStore) -> LayerReports:
-    """A role may cover the reports of a layer but not its history, without which they cannot be redacted."""
-    try:
-        return await read_layer_reports(store)
-    except ClientError as error:
-        if error.code != Code.PERMISSION_DENIED:
-            raise
-        return LayerReports([], [], is_denied=True)
 
 
 def _join(processes: Sequence[Process], key: str, reports: Sequence[Report]) -> None:

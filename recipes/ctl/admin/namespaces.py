@@ -11,13 +11,13 @@ from typing import TypeVar
 
 from recipes._core.quantities import many
 from recipes._runtime.arguments import plain_name
+from recipes._runtime.denied_requests import if_permitted
 from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.ctl.core.application import connected
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.growth import read_growth
 from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.names import is_unknown_queue

@@ -17,6 +17,7 @@ from functools import partial
 
 from kvserver.system.textfile import readable
 from recipes._core.quantities import many
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
@@ -25,7 +26,6 @@ from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.past_time import is_calendar_time, parse_past_time
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.alerts.group_causes import describe_call, oldest_age, retention_notice
 from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.topics import Group, read_groups, read_policy, topics

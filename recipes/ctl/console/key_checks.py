@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.config.documents.document import DocumentFormat, any_text, format_of, nest, read_document
@@ -11,7 +12,6 @@ from recipes.config.json_schema.schema import SchemaReport
 from recipes.config.tools.command_store import CommandStore
 from recipes.config.tools.config_form import recorded_form
 from recipes.ctl.console import values
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.secret_mask import SecretMask
 from recipes.ctl.inventory.summaries import as_text
 from recipes.ctl.operations.config_checks import check_document, check_values

@@ -12,11 +12,11 @@ import asyncio
 from contextlib import aclosing
 from dataclasses import dataclass
 
-from kvserver.errors import Code
+from recipes._runtime.denied_requests import IfPermitted
 from recipes.client.client import Client
 from recipes.client.types import KeyValue
 from recipes.ctl.operations.undelete.lost_keys import newest_revision, replay
-from recipes.errors import ClientError, CompactedError
+from recipes.errors import CompactedError
 
 VERSIONS = 20
 """Versions per page."""
@@ -136,22 +136,20 @@ async def _last_deletion(client: Client, key: bytes, revision: int) -> int | Non
 async def _replayed_deletion(client: Client, key: bytes, first: int, last: int) -> int | None:
     """Return the revision of the last event of a key in a part of the history, or None if a replay shows none."""
     try:
-        async with (
-            asyncio.timeout(REPLAY_SECONDS_MAX),
-            aclosing(replay(client, (key, b""), first, last)) as events,
-        ):
-            return max([event.kv.mod_revision async for event in events], default=None)
+        # Before etcd 3.5.13, a replay needs the permission to read all keys.
+        with IfPermitted():
+            async with (
+                asyncio.timeout(REPLAY_SECONDS_MAX),
+                aclosing(replay(client, (key, b""), first, last)) as events,
+            ):
+                return max([event.kv.mod_revision async for event in events], default=None)
     except CompactedError as error:
         if error.compact_revision < first:
             raise
         return await _replayed_deletion(client, key, error.compact_revision + 1, last)
     except TimeoutError:
         return None
-    except ClientError as error:
-        # Before etcd 3.5.13, a replay needs the permission to read all keys.
-        if error.code != Code.PERMISSION_DENIED:
-            raise
-        return None
+    return None
 
 
 async def _searched_deletion(client: Client, key: bytes, revision: int) -> int | None:

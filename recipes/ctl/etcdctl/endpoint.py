@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 
-from kvserver.errors import NO_VOTE_YET, Code
+from kvserver.errors import NO_VOTE_YET
 from kvserver.proto import rpc_pb2
 from kvserver.system.bounded_input import read_file
+from recipes._runtime.denied_requests import IfPermitted
 from recipes._runtime.environment import member_endpoints
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.gotext import human_bytes
@@ -66,7 +66,7 @@ def _health(invocation: Invocation, client: Client) -> Health:
         client.authenticate()
         started = time.perf_counter_ns()
         # A denied read also shows that the member is healthy, because it went through consensus.
-        with _unless_denied():
+        with IfPermitted(CallError):
             client.call("KV/Range", rpc_pb2.RangeRequest(key=b"health"), rpc_pb2.RangeResponse, invocation.timeout)
         took = time.perf_counter_ns() - started
         error_text = _unhealthy_reason(client, invocation.timeout)
@@ -83,27 +83,17 @@ def _health(invocation: Invocation, client: Client) -> Health:
 
 def _unhealthy_reason(client: Client, seconds: float) -> str:
     """Return why a responsive member is unhealthy. Empty if no problem is visible to this user."""
-    with _unless_denied():
+    with IfPermitted(CallError):
         request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
         if alarms := client.call("Maintenance/Alarm", request, rpc_pb2.AlarmResponse, seconds).alarms:
             return "Active Alarm(s): " + "".join(f"{rpc_pb2.AlarmType.Name(member.alarm)} " for member in alarms)
-    with _unless_denied():
+    with IfPermitted(CallError):
         # A member that cannot vote yet counts as unhealthy. Otherwise a rolling restart that relies on this check would
         # take down a second voter.
         answer = client.call("Maintenance/Status", rpc_pb2.StatusRequest(), rpc_pb2.StatusResponse, seconds)
         if NO_VOTE_YET in answer.errors:
             return NO_VOTE_YET
     return ""
-
-
-@contextmanager
-def _unless_denied() -> Iterator[None]:
-    """Suppress permission errors in the block."""
-    try:
-        yield
-    except CallError as error:
-        if error.code != Code.PERMISSION_DENIED:
-            raise
 
 
 def status(invocation: Invocation) -> None:

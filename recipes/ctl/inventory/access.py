@@ -29,16 +29,6 @@ class User(NamedTuple):
     roles: Sequence[str]
 
 
-async def if_permitted(read: Awaitable[T], default: T) -> T:
-    """Return the result of a read, or the default if the user may not read those keys."""
-    try:
-        return await read
-    except ClientError as error:
-        if error.code != Code.PERMISSION_DENIED:
-            raise
-        return default
-
-
 def certificate_user(client: Client) -> str | None:
     """Return the user that a client's certificate names, if it has one."""
     tls = client._core.config.tls

@@ -10,11 +10,12 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.client.txn import Get
 from recipes.config.tools.config_form import recorded_form
-from recipes.ctl.inventory.access import if_permitted, read_permitted
+from recipes.ctl.inventory.access import read_permitted
 from recipes.ctl.inventory.key_classifier import RecipeKind, role_of
 from recipes.ctl.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
 

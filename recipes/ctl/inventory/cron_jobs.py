@@ -12,11 +12,12 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import groupby
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.server_clock import clock_of
 from recipes.client.txn import Get
 from recipes.client.types import TxnResult
-from recipes.ctl.inventory.access import if_permitted, scan_permitted
+from recipes.ctl.inventory.access import scan_permitted
 from recipes.ctl.inventory.cron_state import ACTIVE, INVALID, NO_WORKER, OVERDUE, REMOVED, JobState, job_state
 from recipes.ctl.inventory.names import names_below
 from recipes.ctl.inventory.roster import Roster

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.config.keys import HISTORY
 from recipes.config.reader import ConfigReader
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.catalog import Resource
 from recipes.errors import ConfigInvalidError
 

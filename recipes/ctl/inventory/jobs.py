@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.txn import Get
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.queues import QUEUES_CONCURRENT_MAX, queue_names, read_queues
 from recipes.jobs.queue.cancel import CancelResult
 from recipes.jobs.queue.listing import ListedJob, read_page

@@ -22,6 +22,7 @@ from itertools import compress
 
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY
+from recipes._runtime.denied_requests import if_permitted
 from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import resolve, to_bytes, to_text
@@ -31,7 +32,7 @@ from recipes.client.types import KeyValue
 from recipes.config.keys import STAGED, refusals_prefix
 from recipes.config.reader import ConfigReader
 from recipes.config.reporting.reports import ConfigRefusal, read_refusal
-from recipes.ctl.inventory.access import if_permitted, read_permitted
+from recipes.ctl.inventory.access import read_permitted
 from recipes.ctl.inventory.backlog import Backlog, pool_backlog, queue_backlog, topic_backlog, written_by
 from recipes.ctl.inventory.catalog import READ_PARTS, Catalog, Resource
 from recipes.ctl.inventory.deleted_configurations import has_readers_and_history, is_deleted

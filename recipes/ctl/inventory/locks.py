@@ -13,9 +13,9 @@ from collections.abc import Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 
-from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY
+from recipes._runtime.denied_requests import IfPermitted
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.txn import Get
@@ -24,7 +24,6 @@ from recipes.ctl.inventory.access import read_permitted
 from recipes.ctl.inventory.key_classifier import RecipeKind, role_of
 from recipes.ctl.inventory.leases import LeaseTtl, lease_ttls
 from recipes.ctl.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
-from recipes.errors import ClientError
 from recipes.locks.keys import CONTENDER_PATTERN, queue_of
 
 GETS_MAX = 100
@@ -121,16 +120,12 @@ async def _by_leases(client: Client, span: KeyRange) -> list[bytes] | None:
         own = (key for key in response.keys if queue_of(key, lease) is not None)
         return [key for key in own if first <= key and (end == EVERY_KEY or key < end)]
 
-    try:
+    with IfPermitted():
         leases = await client.leases()
         keys = await client.rpc.kv.range(rpc_pb2.RangeRequest(key=first, range_end=end, count_only=True))
-        if len(leases) * KEYS_PER_LEASE > keys.count:
-            return None
-        return [key for lease in leases for key in await keys_of(lease)]
-    except ClientError as error:
-        if error.code != Code.PERMISSION_DENIED:
-            raise
-        return None
+        if len(leases) * KEYS_PER_LEASE <= keys.count:
+            return [key for lease in leases for key in await keys_of(lease)]
+    return None
 
 
 async def read_queues(client: Client, keys: Iterable[bytes]) -> list[Queue]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
-from recipes.ctl.inventory.access import if_permitted, read_permitted, relative
+from recipes.ctl.inventory.access import read_permitted, relative
 from recipes.ctl.inventory.scanning import KeyRange
 from recipes.jobs.queue.keys import queue_base
 

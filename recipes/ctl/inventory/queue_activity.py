@@ -11,8 +11,8 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.backlog import Backlog, queue_backlog, written_by
 from recipes.ctl.inventory.catalog import Catalog, Resource
 from recipes.ctl.inventory.key_classifier import RecipeKind

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.types import KeyValue
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.names import PAGE_KEYS, names_below
 from recipes.errors import CompactedError
 from recipes.jobs.queue.keys import (

@@ -14,6 +14,7 @@ from itertools import islice
 from kvserver.errors import Code
 from kvserver.proto.kv_pb2 import KeyValue
 from recipes._core.url_passwords import hide_url_passwords, url_passwords
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.key_ranges import resolve, to_bytes, to_text
 from recipes.client.pagination import list_range
@@ -70,13 +71,11 @@ class SecretMask:
     async def _read_markers(self, client: Client, owner: str, revision: int) -> None:
         for mark in (HISTORY, STAGED, SCHEMA):
             span = resolve(client.namespace, owner + mark, prefix=mark == HISTORY)
-            try:
-                found, _ = await list_range(client.rpc, *span, revision=revision)
-            except ClientError as error:
-                if error.code != Code.PERMISSION_DENIED:
-                    raise
-                # The user's role may cover only some of the auxiliary keys.
+            # The user's role may cover only some of the auxiliary keys.
+            listed = await if_permitted(list_range(client.rpc, *span, revision=revision), None)
+            if listed is None:
                 continue
+            found, _ = listed
             self.learn(KeyValue(key=key[len(client.namespace) :], value=one.value) for key, one in found.items())
 
     def owners(self, key: bytes) -> list[str]:

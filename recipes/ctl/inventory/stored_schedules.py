@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.txn import Get
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.backlog import Backlog, Retained
 from recipes.ctl.inventory.cron_state import ALERT_SECONDS
 from recipes.ctl.inventory.names import names_below

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.queues import QUEUES_CONCURRENT_MAX
 from recipes.jobs.queue.keys import task_results_prefix
 

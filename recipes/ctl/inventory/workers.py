@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.txn import Get
-from recipes.ctl.inventory.access import if_permitted, scan_permitted
+from recipes.ctl.inventory.access import scan_permitted
 from recipes.ctl.inventory.catalog import Catalog
 from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.roster import Roster

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from recipes._core.wait_until import wait_for_rewrite
+from recipes._runtime.denied_requests import if_permitted
 from recipes._runtime.instance import Status
 from recipes.client.client import Client
 from recipes.client.txn import ModRevision, Put
-from recipes.ctl.inventory.access import if_permitted
 from recipes.discovery.keys import requested_status_key
 from recipes.formats import Native
 

@@ -10,8 +10,7 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
-from kvserver.errors import Code
-from recipes.errors import ClientError
+from recipes._runtime.denied_requests import if_permitted
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy, implies_default_count
 from recipes.pubsub.txn_writes import TopicLimits
@@ -53,12 +52,7 @@ class CurrentLimits:
 
     async def _read(self, topic: str) -> TopicLimits | None:
         """Return the limits that a program has declared and recorded, if this process may read them."""
-        try:
-            record = await self._service._runtime.client.get(TopicKeys(topic).policy)
-        except ClientError as error:
-            if error.code != Code.PERMISSION_DENIED:
-                raise
-            return None
+        record = await if_permitted(self._service._runtime.client.get(TopicKeys(topic).policy), None)
         policy = RetentionPolicy() if record is None else RetentionPolicy.decode(record.value)
         return TopicLimits(*policy.limits, prefix=policy.prefix) if policy.is_declared else None
 

@@ -15,11 +15,10 @@ from __future__ import annotations
 
 import math
 
-from kvserver.errors import Code
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.txn import Delete, Get
-from recipes.errors import ClientError
 from recipes.integrations._outbox.keys import OutboxKeys, outbox_base
 from recipes.integrations._outbox.tables import OutboxTable
 
@@ -78,12 +77,9 @@ class KeyChoice:
 
     async def _choose(self, own: OutboxKeys, common: OutboxKeys) -> OutboxKeys:
         reads = [_count_relay_keys(own), _count_relay_keys(common)]
-        try:
-            # The failure branch never runs. It makes the server check that this user may write the `common` keys.
-            found = await self._client.txn([], reads, [Delete(common.wake)])
-        except ClientError as error:
-            if error.code != Code.PERMISSION_DENIED:
-                raise
+        # The failure branch never runs. It makes the server check that this user may write the `common` keys.
+        found = await if_permitted(self._client.txn([], reads, [Delete(common.wake)]), None)
+        if found is None:
             return own
         return own if found.range(0).count and not found.range(1).count else common
 

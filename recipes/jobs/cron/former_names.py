@@ -18,10 +18,9 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
-from kvserver.errors import Code
+from recipes._runtime.denied_requests import IfPermitted
 from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
-from recipes.errors import ClientError
 from recipes.jobs.cron.active_runs import ENDED, SKIPPED
 from recipes.jobs.cron.keys import LAST_RUN, RUNS
 from recipes.jobs.cron.missed_runs import MISSED
@@ -66,7 +65,7 @@ class FormerNames:
             owner_suffix: Identifies the job's schedule.
             must_succeed: Whether an unfinished or failed run counts as none, because the job would retry it.
         """
-        try:
+        with IfPermitted() as reads:
             latest = await self._client.range(LAST_RUN + self._prefix, prefix=True)
             have_run = [item.key.removeprefix(LAST_RUN) for item in latest if item.text == time]
             returning = self._count_returning(job, time, owner_suffix, have_run)
@@ -76,10 +75,8 @@ class FormerNames:
                 counts = owner.endswith(owner_suffix) and (state == ENDED or not must_succeed)
                 if counts and not await self._ran_beside(job, other):
                     runs.append(FormerRun(other, f"{owner} {state or ENDED}"))
-        except ClientError as error:
-            if error.code != Code.PERMISSION_DENIED:
-                raise
-            logger.info("job %r: runs under other names are unknown: %s", job, error, extra={"cron_job": job})
+        if reads.denial:
+            logger.info("job %r: runs under other names are unknown: %s", job, reads.denial, extra={"cron_job": job})
             return None
         return runs[0] if len(runs) >= returning else None
 

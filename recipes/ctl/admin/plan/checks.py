@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.ctl.admin.plan.advice import advice_on
 from recipes.ctl.admin.plan.findings import Plan
@@ -18,7 +19,6 @@ from recipes.ctl.admin.plan.stranded import check_stranded, find_undeclared
 from recipes.ctl.admin.plan.tasks import check_jobs, check_schedules
 from recipes.ctl.admin.plan.worker_imports import check_worker_imports
 from recipes.ctl.core.exit_codes import bad_args
-from recipes.ctl.inventory.access import if_permitted
 from recipes.service.base import BaseService
 from recipes.service.internals import recipe_uses, topics_of
 from recipes.service.topics.subscription_record import BroadcastSubscription, Subscription

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from kvserver.errors import Code
-from recipes.errors import ClientError, RecipeError
+from recipes._runtime.denied_requests import IfPermitted
+from recipes.errors import RecipeError
 
 NAMES_SHOWN_MAX = 10
 
@@ -78,11 +78,9 @@ class Plan:
     @contextmanager
     def checking(self, subject: str) -> Iterator[None]:
         """Skip the rest of a check if one of its reads is denied. Any other failure fails the whole plan."""
-        try:
+        with IfPermitted() as reads:
             yield
-        except ClientError as error:
-            if error.code != Code.PERMISSION_DENIED:
-                raise
+        if reads.denial:
             self.skip(subject, "this user may not read the keys")
 
     @contextmanager

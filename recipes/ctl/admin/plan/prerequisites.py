@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from kvserver.proto import auth_pb2
+from recipes._runtime.denied_requests import if_permitted
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.auth import Permission
 from recipes.client.client import Client
@@ -17,7 +18,7 @@ from recipes.config.keys import HISTORY
 from recipes.config.reading.reload_problems import describe_version
 from recipes.config.tools.preview import preview_start
 from recipes.ctl.admin.plan.findings import Finding, Plan, listed
-from recipes.ctl.inventory.access import User, if_permitted, own_user, permissions_of
+from recipes.ctl.inventory.access import User, own_user, permissions_of
 from recipes.ctl.inventory.service_grants import grants_for
 from recipes.discovery.discovery import Discovery
 from recipes.integrations._outbox.tables import DatabaseError, MissingTableError

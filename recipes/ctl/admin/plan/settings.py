@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.config.documents.document import Raw
@@ -19,7 +20,6 @@ from recipes.config.tools.stored_models import (
     read_models,
 )
 from recipes.ctl.admin.plan.findings import Finding, Plan, listed
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.configurations import configuration_keys
 from recipes.service.worker_info import read_workers
 

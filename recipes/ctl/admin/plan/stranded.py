@@ -9,13 +9,14 @@ from collections.abc import Collection
 from functools import partial
 
 from recipes._core.quantities import many
+from recipes._runtime.denied_requests import if_permitted
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.ctl.admin.plan.findings import Finding, Plan
 from recipes.ctl.admin.plan.groups import waiting_messages
 from recipes.ctl.admin.plan.handlers import Deployed, HandlerId
-from recipes.ctl.inventory.access import if_permitted, read_permitted, relative
+from recipes.ctl.inventory.access import read_permitted, relative
 from recipes.ctl.inventory.scanning import KeyRange, KeyScan
 from recipes.jobs.schedules.keys import NAMED, schedules_base
 from recipes.pubsub.consumer_group.layout import read_created_group

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from recipes._runtime.denied_requests import if_permitted
 from recipes.ctl.console import values
 from recipes.ctl.console.confirmation import ask
 from recipes.ctl.console.formatting import many, readable
@@ -12,7 +13,6 @@ from recipes.ctl.console.pages.jobs import valid_arguments
 from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.recipe_alerts import elsewhere
 from recipes.ctl.console.request_context import Done, Page, RequestContext, WatchTarget
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.alerts.group_causes import group_cause, oldest_age, retention_notice
 from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.topics import read_groups, read_policy, read_topic, topic_names

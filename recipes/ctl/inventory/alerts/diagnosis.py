@@ -12,10 +12,10 @@ import time
 from typing import NamedTuple
 
 from kvserver.errors import Code
+from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import is_transient
-from recipes.ctl.inventory.access import if_permitted
 from recipes.ctl.inventory.alerts.alert_list import list_alerts
 from recipes.ctl.inventory.alerts.cluster_alerts import NOT_CHECKED, Alert
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
