@@ -44,7 +44,8 @@ def new_account() -> str:
 def account() -> Iterator[str]:
     yield new_account()
     until(lambda: not kv.range("locks/", prefix=True))
-    assert (kept_locks.active, kept_locks.local_waiters) == (set(), set())
+    # A cancelled waiter ends in the background, and may still be revoking its lease when no key is left.
+    until(lambda: not kept_locks.active and not kept_locks.local_waiters, "an acquisition has not ended")
 
 
 @pytest.fixture
