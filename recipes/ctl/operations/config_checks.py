@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import cast
 
@@ -14,10 +15,11 @@ from recipes.config.json_schema.bases import merge
 from recipes.config.json_schema.schema import properties_at
 from recipes.config.model.presets import omitted_presets, presets_of, shared_default
 from recipes.config.tools.command_store import CommandStore
+from recipes.config.tools.processes import ProcessList
 from recipes.errors import ConfigInvalidError
 
 PROGRAM_VALUE = "<value in the program>"
-"""Stands for a value that a program declares. Programs do not store those, because they may be secret."""
+"""Stands for a value of a program that is unknown here, because it may be secret or differs between processes."""
 
 
 async def check_document(store: CommandStore, old: ConfigVersion | None, document: str) -> None:
@@ -65,8 +67,11 @@ def check_values(store: CommandStore, values: Mapping[Path, Json]) -> None:
 async def first_document(store: CommandStore) -> str:
     """Return the start of a first version: each field that a document must set in order to keep the program's value.
 
-    Only the values of feature flags are known. The other fields get :data:`PROGRAM_VALUE`.
+    A field gets the value that all running processes report, or that the schema has for a feature flag. The other
+    fields get :data:`PROGRAM_VALUE`.
     """
+    reported = [process.report.presets.items() for process in await ProcessList(store).read()]
+    agreed = {name: text for name, text in next(iter(reported), ()) if all((name, text) in one for one in reported)}
     related = await store.related()
     schema, inherited = related.own.schema, related.own.inherited
     document: dict[str, Json] = {}
@@ -80,7 +85,10 @@ async def first_document(store: CommandStore) -> str:
             for name in path[:-1]:
                 group = cast("dict[str, Json]", group.setdefault(name, {}))
             is_group = len(properties_at(schema, path)) == 1 and presets_of(schema, path) is not None
-            group[path[-1]] = shared_default(schema, None, path) or ({} if is_group else PROGRAM_VALUE)
+            if text := agreed.get(".".join(path)):
+                group[path[-1]] = json.loads(text)
+            else:
+                group[path[-1]] = shared_default(schema, None, path) or ({} if is_group else PROGRAM_VALUE)
     return write_document(document, store.format) if document else ""
 
 

@@ -5,19 +5,24 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 import pydantic
 import pytest
 
-from recipes import Client, ConfigStore, Flag, HotConfig
+from recipes import Client, ConfigStore, Flag, HotConfig, Service
+from recipes.config.documents.document import format_of, read_document
+from recipes.config.keys import readers_prefix
 from recipes.config.tools.config_form import recorded_form
 from recipes.ctl.console.pages import configurations
 from recipes.ctl.operations.config_checks import PROGRAM_VALUE
 from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 from tests.recipes.ctl.admin.test_config import both_outputs, schema_of
 from tests.recipes.ctl.console.form_client import FormClient
+from tests.support.waiting import eventually
 
 __all__ = ["kvctl"]
 
@@ -132,6 +137,66 @@ async def test_first_version_starts_with_the_fields_that_the_program_sets(
     await ann.press("Preview changes", document='{"size": 50, "db": {"host": "prod-db"}, "beta": {"enabled": true}}')
     await ann.press("Publish")
     assert "Published." in ann.text
+
+
+class Tuned(Shop):
+    debug: bool = True
+    level: Literal["info", "debug"] = "info"
+    ports: list[int] = []
+    hosts: list[str] = []
+    quotas: dict[str, int] = {}
+    limit: int | None = 3
+    pin: int = pydantic.Field(0, json_schema_extra={"writeOnly": True})
+    millis: int = 0
+
+    @pydantic.field_validator("millis")
+    @classmethod
+    def _from_seconds(cls, seconds: int) -> int:
+        return seconds * 1000
+
+
+@pytest.fixture
+def first_version(kv: Client, ann: FormClient, endpoint: str, namespace: str):
+    """Return a function that runs one service for each default, and gives the start of a first version."""
+
+    async def start(*defaults: Shop, key: str = "c") -> dict:
+        async with AsyncExitStack() as services:
+            for number, default in enumerate(defaults):
+                svc = Service(f"shop{number}", endpoints=endpoint, namespace=namespace)
+                svc.config(key, type(default), default=default)
+                await services.enter_async_context(svc)
+
+            async def are_listed() -> bool:
+                return len(await kv.range(readers_prefix(key), prefix=True)) == len(defaults)
+
+            await eventually(are_listed)
+            await ann.get(f"/configurations/publish?in={namespace}&key={key}")
+            records = "".join(item.text for item in await kv.range(key, prefix=True))
+            assert not re.search("hidden|987654", records)
+            return read_document(ann.forms()[0].fields["document"], format_of(key))
+
+    return start
+
+
+@pytest.mark.parametrize("key", ["c", "c.yaml"])
+async def test_first_version_starts_from_the_values_of_the_running_service(first_version, key: str) -> None:
+    values = {"size": 2**70, "db": {"port": 0}, "debug": False, "level": "debug", "ports": [80, 443], "limit": None}
+    assert await first_version(Tuned(**values), key=key) == values
+
+
+async def test_first_version_reveals_no_text_and_no_secret(first_version) -> None:
+    default = Tuned(size=50, db={"host": "hidden"}, token="hidden", hosts=["hidden"], quotas={"hidden": 1}, pin=987654)
+    unknown = dict.fromkeys(["token", "hosts", "quotas", "pin"], PROGRAM_VALUE)
+    assert await first_version(default) == {"size": 50, "db": {"host": PROGRAM_VALUE}, **unknown}
+
+
+async def test_first_version_leaves_open_what_differs_between_services(first_version) -> None:
+    start = await first_version(Tuned(size=50, debug=False), Tuned(size=60, debug=False))
+    assert start == {"size": PROGRAM_VALUE, "debug": False}
+
+
+async def test_first_version_offers_no_value_that_a_validator_would_convert_again(first_version) -> None:
+    assert await first_version(Tuned(millis=2)) == {"millis": PROGRAM_VALUE}
 
 
 async def test_config_set_and_unset_keep_comments(kv: Client, kvctl: Kvctl) -> None:
