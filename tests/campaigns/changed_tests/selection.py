@@ -10,7 +10,7 @@ from pathlib import Path, PurePosixPath
 from tests.campaigns.changed_tests.differences import Differences
 from tests.campaigns.mutation.areas import PACKAGES, product_modules
 from tests.campaigns.mutation.changes import changed_files
-from tests.campaigns.mutation.line_index import distance, marks_of, read_layout, read_record
+from tests.campaigns.mutation.line_index import distance, marks_of, outdated_marks, read_layout, read_record
 from tests.campaigns.mutation.probes import Probes
 from tests.campaigns.trust.fingerprint import git
 
@@ -70,15 +70,13 @@ def _users_of(root: Path, test_file: str, candidates: list[str]) -> list[str]:
 
 
 def _look_up(root: Path, differences: Differences, files: list[str]) -> Selection:
-    current = {probe.name for probe in Probes(root).all}
+    known = {probe.name for probe in Probes(root).all}.union(differences.probes)
     names_of = cache(read_layout)
 
     @cache
     def masks(layout: str) -> tuple[int, int]:
         """Return the marks of the probes that the change affects, and of those that neither version has."""
-        names = names_of(layout)
-        is_unknown = (name not in current and name not in differences.probes for name in names)
-        return int.from_bytes(bytes(map(differences.affects, names))), int.from_bytes(bytes(is_unknown))
+        return int.from_bytes(bytes(map(differences.affects, names_of(layout)))), outdated_marks(layout, known)
 
     selection = Selection()
     reached_functions = set()

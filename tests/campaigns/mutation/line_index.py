@@ -11,10 +11,10 @@ import json
 import zlib
 from base64 import b64decode
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
 
@@ -144,7 +144,7 @@ class Records:
         names = json.dumps([probe.name for probe in self._probes])
         self._layout = hashlib.sha256(names.encode()).hexdigest()[:16]
         write_atomically(STORED / f"{self._layout}.json", names)
-        self._changed_probes = cache(self._find_changed_probes)
+        self._changed_probes = cache(partial(outdated_marks, known={probe.name for probe in self._probes}))
 
     def is_current(self, file: str, *, with_slow: bool) -> bool:
         """Return whether a test file has a record that still holds, and that includes its slow tests if required."""
@@ -189,10 +189,10 @@ class Records:
                         lines[wanted[name].module] += wanted[name].lines
                 yield RecordedTest(node_id, test["seconds"], dict(lines))
 
-    def _find_changed_probes(self, layout: str) -> int:
-        """Return the marks of a layout's probes whose functions have changed since, as one number."""
-        current = {probe.name for probe in self._probes}
-        return int.from_bytes(bytes(name not in current for name in read_layout(layout)))
+
+def outdated_marks(layout: str, known: Container[str]) -> int:
+    """Return the marks of a layout's probes that are not known, because their functions have changed, as one number."""
+    return int.from_bytes(bytes(name not in known for name in read_layout(layout)))
 
 
 def read_record(root: Path, file: str) -> dict | None:
