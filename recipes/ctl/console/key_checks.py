@@ -64,7 +64,15 @@ class KeyChecks:
             # neither could be repaired otherwise.
             field = self._key.removeprefix(to_bytes(f"{store.key}/"))
             check_values(store, {(): nest({field: new}, is_strict=False)})
-            await check_presets(store, document)
+            try:
+                await check_presets(store, document)
+            except ConfigInvalidError as error:
+                # The usual advice is to add the missing fields, but this editor writes only one key at a time.
+                raise ConfigInvalidError(
+                    f"not stored: this key alone would reset other values that the program declares for {store.key}: "
+                    "change it on the page Configurations, whose editor stores all of its fields together",
+                    reason=error.reason,
+                ) from None
         else:
             await check_document(store, old, document)
 

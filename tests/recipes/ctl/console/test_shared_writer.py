@@ -104,6 +104,19 @@ async def test_keys_editor_checks_the_field_of_a_tree(kv: Client, ann: FormClien
     assert "Applications would reject it: size" in ann.text
 
 
+async def test_first_field_of_a_tree_is_referred_to_the_editor_of_configurations(
+    kv: Client, ann: FormClient, namespace: str
+) -> None:
+    await declare(kv, "c", PRESET, tree=True)
+    await ann.get("/keys/edit")
+    await ann.press("Preview changes", name=f"{namespace}c/size", value="7")
+    assert "on the page Configurations" in ann.text
+    await ann.get(f"/configurations/publish?in={namespace}&key=c")
+    await ann.press("Preview changes", document='{"size": 7, "db": {"host": "prod-db"}}')
+    await ann.press("Publish")
+    assert (await stored(kv, "c/size"), await stored(kv, "c/db/host")) == ("7", "prod-db")
+
+
 async def test_placeholder_in_another_field_of_a_tree_blocks_no_edit(
     kv: Client, ann: FormClient, namespace: str
 ) -> None:
