@@ -28,6 +28,8 @@ class LenientSchemaGenerator(GenerateJsonSchema):
     met_factory = False
     met_parser = False
     """Whether a validator of the application sees a value before pydantic does."""
+    met_validator = False
+    """Whether any validator or constructor of the application can change a value."""
 
     _class_config: Mapping[str, Any] = {}
     """The configuration of the class that it is visiting."""
@@ -39,6 +41,7 @@ class LenientSchemaGenerator(GenerateJsonSchema):
 
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
         self.met_parser |= _is_parser(schema)
+        self.met_validator |= _is_validator(schema)
         if schema["type"] in ("model", "dataclass"):
             self.classes.add(schema["cls"])
         outer_config = self._class_config
@@ -145,13 +148,23 @@ def _is_parser(schema: Any) -> bool:
     return _is_application_code(schema["function"]["function"])
 
 
+def _is_validator(schema: Any) -> bool:
+    if schema["type"].startswith("function-"):
+        return _is_application_code(schema["function"]["function"])
+    return _has_own_constructor(schema) or (bool(schema.get("post_init")) and _is_application_code(schema["cls"]))
+
+
+def _has_own_constructor(schema: Any) -> bool:
+    return bool(schema.get("custom_init")) and _is_application_code(schema["cls"].__init__)
+
+
 def _converts_input(schema: Any, config: Mapping[str, Any]) -> bool:
     """Return whether a hook or an option, other than a validator, accepts input that the JSON schema does not."""
     match schema["type"]:
         case "enum":
             return _is_application_code(schema["cls"]._missing_)
         case "model":
-            return bool(schema.get("custom_init")) and _is_application_code(schema["cls"].__init__)
+            return _has_own_constructor(schema)
         case "tagged-union":
             return callable(schema["discriminator"])
         case "default":

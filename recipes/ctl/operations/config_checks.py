@@ -71,7 +71,7 @@ async def first_document(store: CommandStore) -> str:
     fields get :data:`PROGRAM_VALUE`.
     """
     reported = [process.report.presets.items() for process in await ProcessList(store).read()]
-    agreed = {name: text for name, text in next(iter(reported), ()) if all((name, text) in one for one in reported)}
+    agreed = {path: text for path, text in next(iter(reported), ()) if all((path, text) in one for one in reported)}
     related = await store.related()
     schema, inherited = related.own.schema, related.own.inherited
     document: dict[str, Json] = {}
@@ -85,7 +85,7 @@ async def first_document(store: CommandStore) -> str:
             for name in path[:-1]:
                 group = cast("dict[str, Json]", group.setdefault(name, {}))
             is_group = len(properties_at(schema, path)) == 1 and presets_of(schema, path) is not None
-            if text := agreed.get(".".join(path)):
+            if text := agreed.get(path):
                 group[path[-1]] = json.loads(text)
             else:
                 group[path[-1]] = shared_default(schema, None, path) or ({} if is_group else PROGRAM_VALUE)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import enum
 import json
 import re
 import shlex
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import pydantic
 import pytest
@@ -152,20 +153,44 @@ async def test_first_version_starts_with_the_fields_that_the_program_sets(
     assert "Published." in ann.text
 
 
+class Speed(enum.Enum):
+    SLOW = "slow"
+    FAST = "fast"
+
+
 class Tuned(Shop):
     debug: bool = True
     level: Literal["info", "debug"] = "info"
-    ports: list[int] = []
+    speed: Speed = Speed.SLOW
+    ratio: float = 1.0
+    anything: Any = None
+    dotted: int = pydantic.Field(0, alias="db.port")
     hosts: list[str] = []
     quotas: dict[str, int] = {}
-    limit: int | None = 3
     pin: int = pydantic.Field(0, json_schema_extra={"writeOnly": True})
+
+
+class Converting(Shop):
     millis: int = 0
 
     @pydantic.field_validator("millis")
     @classmethod
     def _from_seconds(cls, seconds: int) -> int:
         return seconds * 1000
+
+
+class ConvertingAfterwards(Shop):
+    millis: int = 0
+
+    def model_post_init(self, context: object) -> None:
+        self.millis *= 1000
+
+
+class ConvertingConstructor(Shop):
+    millis: int = 0
+
+    def __init__(self, millis: int = 0, **others: object) -> None:
+        super().__init__(millis=millis * 1000, **others)
 
 
 @pytest.fixture
@@ -191,15 +216,17 @@ def first_version(kv: Client, ann: FormClient, endpoint: str, namespace: str):
     return start
 
 
-@pytest.mark.parametrize("key", ["c", "c.yaml"])
+@pytest.mark.parametrize("key", ["c", "c.yaml", "c.toml"])
 async def test_first_version_starts_from_the_values_of_the_running_service(first_version, key: str) -> None:
-    values = {"size": 2**70, "db": {"port": 0}, "debug": False, "level": "debug", "ports": [80, 443], "limit": None}
+    values = {"size": 2**70, "db": {"port": 0}, "db.port": 1, "debug": False, "level": "debug", "speed": "fast"}
+    values["ratio"] = 0.5
     assert await first_version(Tuned(**values), key=key) == values
 
 
 async def test_first_version_reveals_no_text_and_no_secret(first_version) -> None:
     default = Tuned(size=50, db={"host": "hidden"}, token="hidden", hosts=["hidden"], quotas={"hidden": 1}, pin=987654)
-    unknown = dict.fromkeys(["token", "hosts", "quotas", "pin"], PROGRAM_VALUE)
+    default.anything = pydantic.Secret[int](987654)
+    unknown = dict.fromkeys(["token", "hosts", "quotas", "pin", "anything"], PROGRAM_VALUE)
     assert await first_version(default) == {"size": 50, "db": {"host": PROGRAM_VALUE}, **unknown}
 
 
@@ -208,8 +235,18 @@ async def test_first_version_leaves_open_what_differs_between_services(first_ver
     assert start == {"size": PROGRAM_VALUE, "debug": False}
 
 
-async def test_first_version_offers_no_value_that_a_validator_would_convert_again(first_version) -> None:
-    assert await first_version(Tuned(millis=2)) == {"millis": PROGRAM_VALUE}
+async def test_process_reports_no_values_once_a_version_is_stored(kv: Client, endpoint: str, namespace: str) -> None:
+    await kv.put("c", '{"size": 1}')
+    svc = Service("shop", endpoints=endpoint, namespace=namespace)
+    svc.config("c", Shop, default=Shop(size=987654))
+    async with svc:
+        await eventually(lambda: kv.range(readers_prefix("c"), prefix=True))
+        assert not any("987654" in item.text for item in await kv.range("c", prefix=True))
+
+
+@pytest.mark.parametrize("model", [Converting, ConvertingAfterwards, ConvertingConstructor])
+async def test_first_version_offers_no_value_that_the_model_would_convert_again(first_version, model) -> None:
+    assert await first_version(model(millis=2)) == {"millis": PROGRAM_VALUE}
 
 
 async def test_config_set_and_unset_keep_comments(kv: Client, kvctl: Kvctl) -> None:
