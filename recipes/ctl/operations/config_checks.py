@@ -12,8 +12,7 @@ from recipes.config.documents.document import HIDDEN, Path, read_document, walk,
 from recipes.config.documents.history import ConfigVersion
 from recipes.config.internals import check_presets
 from recipes.config.json_schema.bases import merge
-from recipes.config.json_schema.schema import properties_at
-from recipes.config.model.presets import omitted_presets, presets_of, shared_default
+from recipes.config.model.presets import is_preset_group, omitted_presets, shared_default
 from recipes.config.tools.command_store import CommandStore
 from recipes.config.tools.processes import ProcessList
 from recipes.errors import ConfigInvalidError
@@ -84,7 +83,7 @@ async def first_document(store: CommandStore) -> str:
             group = document
             for name in path[:-1]:
                 group = cast("dict[str, Json]", group.setdefault(name, {}))
-            is_group = len(properties_at(schema, path)) == 1 and presets_of(schema, path) is not None
+            is_group = is_preset_group(schema, path)
             if text := agreed.get(path):
                 group[path[-1]] = json.loads(text)
             else:

@@ -13,6 +13,8 @@ from typing import Any, Literal
 
 import pydantic
 import pytest
+from pydantic.json_schema import SkipJsonSchema
+from pydantic_settings import BaseSettings
 
 from recipes import Client, ConfigStore, Flag, HotConfig, Service
 from recipes.config.documents.document import format_of, read_document
@@ -163,6 +165,8 @@ class Tuned(Shop):
     level: Literal["info", "debug"] = "info"
     speed: Speed = Speed.SLOW
     ratio: float = 1.0
+    replica: Database | None = Database()
+    skipped: SkipJsonSchema[int] = 0
     anything: Any = None
     dotted: int = pydantic.Field(0, alias="db.port")
     hosts: list[str] = []
@@ -226,13 +230,34 @@ async def test_first_version_starts_from_the_values_of_the_running_service(first
 async def test_first_version_reveals_no_text_and_no_secret(first_version) -> None:
     default = Tuned(size=50, db={"host": "hidden"}, token="hidden", hosts=["hidden"], quotas={"hidden": 1}, pin=987654)
     default.anything = pydantic.Secret[int](987654)
-    unknown = dict.fromkeys(["token", "hosts", "quotas", "pin", "anything"], PROGRAM_VALUE)
+    default.skipped = 987654
+    default.replica = None
+    unknown = dict.fromkeys(["token", "hosts", "quotas", "pin", "anything", "skipped", "replica"], PROGRAM_VALUE)
     assert await first_version(default) == {"size": 50, "db": {"host": PROGRAM_VALUE}, **unknown}
 
 
 async def test_first_version_leaves_open_what_differs_between_services(first_version) -> None:
     start = await first_version(Tuned(size=50, debug=False), Tuned(size=60, debug=False))
     assert start == {"size": PROGRAM_VALUE, "debug": False}
+
+
+async def test_first_version_reveals_no_number_of_the_environment(first_version, monkeypatch) -> None:
+    class FromEnvironment(BaseSettings, env_nested_delimiter="__"):
+        db: Database = Database()
+
+    monkeypatch.setenv("DB__PORT", "987654")
+    start = await first_version(FromEnvironment(db={"host": "other"}))
+    assert start == {"db": {"host": PROGRAM_VALUE, "port": PROGRAM_VALUE}}
+
+
+async def test_process_reports_its_values_only_beside_its_own_key(kv: Client, endpoint: str, namespace: str) -> None:
+    svc = Service("shop", endpoints=endpoint, namespace=namespace)
+    svc.config("c", Shop, default=Shop(size=987654), base="common")
+    async with svc:
+        for key in ("c", "common"):
+            await eventually(partial(kv.range, readers_prefix(key), prefix=True))
+            [record] = await kv.range(readers_prefix(key), prefix=True)
+            assert ("987654" in record.text) == (key == "c")
 
 
 async def test_process_reports_no_values_once_a_version_is_stored(kv: Client, endpoint: str, namespace: str) -> None:
