@@ -31,11 +31,13 @@ class DeclaredField(NamedTuple):
         key: Its name in documents.
         is_required: Whether it lacks a default.
         factory: Its default factory, unless that depends on other fields.
+        is_shown: Whether it appears in both ``repr()`` and dumps.
     """
 
     key: str
     is_required: bool
     factory: Callable[[], object] | None
+    is_shown: bool
 
 
 def declared_fields(value: object) -> Mapping[str, DeclaredField]:
@@ -57,7 +59,8 @@ def _fields_of(kind: type) -> Mapping[str, DeclaredField]:
             fields[field.name] = _declared(field.name, info)
         elif field.init:
             factory = None if field.default_factory is dataclasses.MISSING else field.default_factory
-            fields[field.name] = DeclaredField(field.name, info is dataclasses.MISSING and factory is None, factory)
+            is_required = info is dataclasses.MISSING and factory is None
+            fields[field.name] = DeclaredField(field.name, is_required, factory, field.repr)
     return fields
 
 
@@ -68,7 +71,7 @@ def _declared(name: str, info: FieldInfo) -> DeclaredField:
     # This attribute exists only since pydantic 2.10.
     is_derived = getattr(info, "default_factory_takes_validated_data", False)
     factory = cast("Callable[[], object] | None", None if is_derived else info.default_factory)
-    return DeclaredField(key, info.is_required(), factory)
+    return DeclaredField(key, info.is_required(), factory, info.repr and not info.exclude)
 
 
 def parts_of(value: Any) -> dict[Any, object] | None:

@@ -165,6 +165,8 @@ class Tuned(Shop):
     level: Literal["info", "debug"] = "info"
     speed: Speed = Speed.SLOW
     ratio: float = 1.0
+    unprinted: int = pydantic.Field(0, repr=False)
+    excluded: int = pydantic.Field(0, exclude=True)
     replica: Database | None = Database()
     skipped: SkipJsonSchema[int] = 0
     anything: Any = None
@@ -230,9 +232,10 @@ async def test_first_version_starts_from_the_values_of_the_running_service(first
 async def test_first_version_reveals_no_text_and_no_secret(first_version) -> None:
     default = Tuned(size=50, db={"host": "hidden"}, token="hidden", hosts=["hidden"], quotas={"hidden": 1}, pin=987654)
     default.anything = pydantic.Secret[int](987654)
-    default.skipped = 987654
+    default.skipped = default.unprinted = default.excluded = 987654
     default.replica = None
-    unknown = dict.fromkeys(["token", "hosts", "quotas", "pin", "anything", "skipped", "replica"], PROGRAM_VALUE)
+    names = ["token", "hosts", "quotas", "pin", "anything", "skipped", "unprinted", "excluded", "replica"]
+    unknown = dict.fromkeys(names, PROGRAM_VALUE)
     assert await first_version(default) == {"size": 50, "db": {"host": PROGRAM_VALUE}, **unknown}
 
 
