@@ -62,17 +62,21 @@ def run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], envi
         if invocation.missing_permission and stderr.isatty():
             _say(stderr, f"{readable(invocation.missing_permission)}\n")
         elif error.code in (EXIT_ERROR, EXIT_BAD_CONNECTION) and stderr.isatty():
-            _point_to_manual(stderr, error.text)
+            _advise(stderr, error.text)
         return error.code
     finally:
         invocation.close()
     return EXIT_SUCCESS
 
 
-def _point_to_manual(stderr: BinaryIO, text: str | None) -> None:
-    """Say where to find advice, if the manual adds any. Without a text, the command has printed its own errors."""
+def _advise(stderr: BinaryIO, text: str | None) -> None:
+    """Give advice, or say where the manual has some. Without a text, the command has printed its own errors."""
     from kvserver._manual import is_listed, pointer
+    from recipes._runtime.error_classification import NO_LEADER_TEXT
+    from recipes.errors import NO_LEADER_ADVICE
 
+    if text is not None and text.endswith(NO_LEADER_TEXT):
+        _say(stderr, f"{NO_LEADER_ADVICE}\n")
     if text is None or (is_listed(text) and "did you mean" not in text.lower()):
         _say(stderr, f"{pointer()}\n")
 

@@ -11,12 +11,14 @@ from kvserver.proto import rpc_pb2
 from kvserver.system.bounded_input import read_file
 from recipes._runtime.denied_requests import IfPermitted
 from recipes._runtime.environment import member_endpoints
+from recipes._runtime.error_classification import NO_LEADER_TEXT
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.gotext import human_bytes
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.printers.base import Health
 from recipes.ctl.core.settings import endpoints_of
 from recipes.ctl.core.transport import CallError, Client
+from recipes.errors import NO_LEADER_ADVICE
 
 
 def cluster_endpoints(invocation: Invocation) -> list[str]:
@@ -114,6 +116,8 @@ def status(invocation: Invocation) -> None:
         finally:
             one.close()
     invocation.printer().endpoint_status(answers)
+    if any(NO_LEADER_TEXT in response.errors for _, response in answers):
+        invocation.eprint(f"Warning: {NO_LEADER_ADVICE}")
     pages = {endpoint: _read_metrics(invocation, endpoint) for endpoint, _ in answers}
     _warn_of_certificates(invocation, pages)
     _warn_of_disks(invocation, pages)

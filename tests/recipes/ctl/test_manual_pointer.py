@@ -39,6 +39,19 @@ def test_kvctl_points_to_the_manual_only_for_errors_that_it_explains(
     assert (index_path() in terminal.getvalue().decode()) == has_pointer
 
 
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_remedy_for_no_leader_is_printed_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch, is_terminal: bool) -> None:
+    def fail(invocation: object) -> None:
+        raise CommandError(EXIT_ERROR, "etcdserver: no leader")
+
+    monkeypatch.setattr(topics, "run", fail)
+    stderr = io.BytesIO()
+    stderr.isatty = lambda: is_terminal
+    main(["topics"], io.BytesIO(), io.BytesIO(), stderr, {})
+    assert stderr.getvalue().startswith(b"Error: etcdserver: no leader\n")
+    assert (b"start the members that are down" in stderr.getvalue()) == is_terminal
+
+
 def test_path_of_the_index_can_be_opened_from_any_directory() -> None:
     assert Path(index_path()).is_absolute()
     assert Path(index_path()).read_text().startswith("# Error messages")

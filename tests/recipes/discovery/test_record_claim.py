@@ -60,6 +60,18 @@ async def test_thawed_process_leaves_the_id_to_a_newer_one_until_that_has_gone(
         await eventually(lambda: is_at(kv, "old:1"))
 
 
+@pytest.mark.only_warnings("another process registered the same id")
+async def test_warning_about_a_shared_id_names_a_remedy_that_lists_both_processes(
+    kv: Client, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with register(client, "old:1"), Registry(kv).discover("web") as view:
+        async with register(kv, "new:1"):
+            await eventually(lambda: "give each its own instance_id" in caplog.text)
+            await eventually(lambda: [one.address for one in view.instances] == ["new:1"])
+        async with Registry(kv).register("web", "new:1", instance_id="2", ttl=TTL):
+            await eventually(lambda: {one.address for one in view.instances} == {"old:1", "new:1"})
+
+
 async def test_thawed_member_leaves_its_name_to_a_newer_one(kv: Client, client: Client, requests: Requests) -> None:
     async with Group(client, "gateways").join("device", data="old", ttl=TTL) as old:
         async with frozen(old._registration, requests):
