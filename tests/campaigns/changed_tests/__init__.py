@@ -5,4 +5,7 @@ the mutation campaign, which knows the statements that each test executes. ``plu
 
 An edit does not make the index stale, because a test runs as it did before until it reaches the first changed
 statement. The index may therefore have been recorded before the edit or after it.
+
+The nearest tests run first. A test also fails if it takes 15 seconds more than six times its usual duration. Comments
+and docstrings select no test, and tests that only read the source are never selected.
 """

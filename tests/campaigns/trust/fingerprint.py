@@ -1,4 +1,10 @@
-"""Identifies the code that a step has tested by its contents, so that a result also counts in another clone."""
+"""Identifies the code that a step has tested by its contents, so that a result also counts in another clone.
+
+The quick steps depend on every file, and most long ones on the product. The server's simulations, ``replicas`` and
+``fuzz`` ignore ``recipes/``. ``raft`` depends only on what it imports, so a new version number does not repeat it.
+Python files count by their syntax trees and doctests, so rewording a comment or a docstring repeats only ``lint``,
+``docs``, ``proxies`` and ``test``.
+"""
 
 from __future__ import annotations
 
