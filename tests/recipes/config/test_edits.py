@@ -235,7 +235,7 @@ def test_preview_tells_entries_of_a_mapping_from_fields(shop: Shop) -> None:
     shop.publish("limits: {free: 2, pro: 20}")
     _, out, err = shop.kvctl("unset", "limits.pro", "--dry-run")
     assert out.startswith("removed limits.pro: was 20\n")
-    assert "Warning" not in err
+    assert "warning" not in err
     assert shop.kvctl("unset", "limits.pro").err == ""
     assert shop.stored() == {"limits.free": 2}
 
