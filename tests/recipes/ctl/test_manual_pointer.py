@@ -37,6 +37,7 @@ def test_kvctl_points_to_the_manual_only_for_errors_that_it_explains(
     terminal.isatty = lambda: True
     assert main(["topics"], io.BytesIO(), io.BytesIO(), terminal, {}) == EXIT_ERROR
     assert (index_path() in terminal.getvalue().decode()) == has_pointer
+    assert (b"start the members" in terminal.getvalue()) == error.endswith("no leader")
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])
