@@ -29,7 +29,7 @@ class IfPermitted:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        is_denied = isinstance(error, self._kind) and vars(error)["code"] == Code.PERMISSION_DENIED
+        is_denied = isinstance(error, self._kind) and getattr(error, "code", None) == Code.PERMISSION_DENIED
         if is_denied:
             # Keep only the text. The error's traceback refers to the caller's frame, which refers to this object.
             self.denial = str(error)

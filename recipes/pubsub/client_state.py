@@ -1,4 +1,8 @@
-"""What all topics and subscribers of one client share, including those of its namespaced views."""
+"""What all topics and subscribers of one client share, including those of its namespaced views.
+
+The record of confirmed messages is separate (:mod:`recipes.pubsub.erased_messages`), because every publish reads it
+straight from the client's core, and creating it also subscribes it to the client's watches.
+"""
 
 from __future__ import annotations
 
