@@ -27,7 +27,7 @@ class StampedBuild(build_py):
             self._add_message_index()
 
     def _add_message_index(self) -> None:
-        # The index may be missing, because a container build may have copied only the packages.
+        # The message index may be missing, because a container build may have copied only the Python packages.
         if Path(MESSAGE_INDEX).exists():
             target = Path(self.build_lib, "kvserver", MESSAGE_INDEX)
             self.mkpath(str(target.parent))

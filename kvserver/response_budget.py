@@ -157,7 +157,7 @@ class ResponseBudget:
         return not self._waiters and self._fits(size)
 
     def _fits(self, size: int) -> bool:
-        # A huge response needs only three quarters of the capacity to be free. Otherwise it would wait for a usage of
+        # Admit a huge response once three quarters of the capacity are free. Otherwise it would wait for a usage of
         # zero, which a busy server never reaches.
         needed = min(size, self.capacity_bytes * 3 // 4)
         return self.used_bytes + needed <= self.capacity_bytes

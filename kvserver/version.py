@@ -17,7 +17,7 @@ PEER_VERSION = f"{ETCD_VERSION}+{DATA_FORMAT}"
 """The release that this member reports to the other members."""
 
 OLDEST_CLUSTER_VERSION = "3.5.0"
-"""The cluster version that applies until the leader has set one. It is that of data format 1."""
+"""The cluster version that is assumed until the leader has set one. It corresponds to data format 1."""
 
 
 def cluster_version_of(release: str) -> str:

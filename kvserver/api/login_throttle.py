@@ -106,8 +106,8 @@ class LoginThrottle:
         try:
             is_right = await attempt.verify()
         except Exception as error:
-            # An error, such as an overloaded bcrypt pool, counts as a failed login. A correct, cached password needs no
-            # bcrypt run, so the error tells the client that its guess was wrong.
+            # Count an error, such as an overloaded bcrypt pool, as a failed login. A cached correct password is
+            # accepted without bcrypt, so a client could infer from the error that its guess was wrong.
             if not attempt.result.done():
                 attempt.result.set_exception(error)
             return False

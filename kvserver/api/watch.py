@@ -72,7 +72,8 @@ class SharedEvents:
         self.header = header
         self.size = len(header) + sum(map(len, events))
         self.joined = b"".join(events) if self.size <= limits.RESPONSE_PART_BYTES else b""
-        # A large batch stays a list of buffers. For a very large one, the store has already joined the events.
+        # A small batch is joined into one buffer. A large one stays a list of buffers, to avoid copying it. If it is
+        # very large, the store has already joined its events.
         self.parts = [self.joined] if self.joined else events
 
 
@@ -250,8 +251,8 @@ class WatchCall(StreamCall):
             return False
         if size <= RESPONSE_SMALL_BYTES or budget.has_room(size):
             return True
-        # Let the budget evict this reservation. If the watchers are cancelled during the wait, no delivery will release
-        # it.
+        # Pass `_release_room`, so that the budget can evict this reservation. If the watchers are cancelled during the
+        # wait, no delivery follows that would release it.
         self._room = Charge(budget, self._release_room)
         # Reserve enough for a full-size response, because more events may arrive during the wait.
         self._room.wait(max(size, limits.WATCH_RESPONSE_BYTES_MAX), self._admitted)
@@ -259,7 +260,8 @@ class WatchCall(StreamCall):
 
     def _admitted(self, error: KvError | None) -> None:
         if error is not None:
-            # A watch never fails for lack of memory. Its next delivery simply waits for memory again.
+            # Ignore the error, because a watch never fails for lack of memory. Its next delivery simply waits for
+            # memory again.
             self._release_room()
         self.on_drained()
 

@@ -118,13 +118,14 @@ def _entries_after(machine: StateMachine, wal_path: Path) -> list[Entry]:
                     break
                 for entry in _read_entries(reader, path):
                     place = entry.index - machine.applied_index - 1
-                    # If this index has appeared before, a later leader has overwritten the entries from there on.
+                    # If an entry with this index was already read, a later leader has overwritten the log from there
+                    # on, so drop the earlier entries.
                     del entries[max(place, 0) :]
                     if place == len(entries) and entry.term >= machine.applied_term:
                         entries.append(entry)
             except DataDirError:
                 # Continue after a damaged segment, because the snapshot may cover the lost entries. If it does not, the
-                # next segment is found not to continue the log.
+                # check of the next segment detects the gap.
                 print(f"{path} is unreadable from byte {reader.end}", file=sys.stderr)
             chain = reader.chain
     return entries

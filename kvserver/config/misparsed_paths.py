@@ -1,9 +1,9 @@
 """Handle misparsed paths without losing the data that a member already stored there.
 
 A member with ``data-dir: 0123`` in its YAML file may have data in ``83``, which is that text read as an octal number.
-``docker --env-file`` keeps the quotes in ``ETCD_DATA_DIR="/data"``, giving a path under a directory named ``"``. New
-members are protected from both. A member with files at such a path keeps using them, because it would start empty at
-the intended path.
+``docker --env-file`` keeps the quotes in ``ETCD_DATA_DIR="/data"``, giving a path under a directory named ``"``.
+Neither can happen to a new member. A member that already has files at the misparsed path keeps using that path, because
+it would find no data at the intended one.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _FOLDERS = ("data-dir", "wal-dir", "backup-dir")
 
 
 def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[str]) -> Given:
-    """Return the values, substituting a misparsed value if the member has files under it.
+    """Return the flags' values, but with the misparsed form of each path under which the member already has files.
 
     Args:
         given: The values as written.
@@ -37,8 +37,8 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
             continue
         others = [formerly[name]] if name in formerly else []
         quoted = [f"{quote}{text}{quote}" for quote in _QUOTES]
-        # Check the intended path only if a quoted variant is in use, which is rare. The intended path may be on a
-        # backup volume that hangs.
+        # Test the quoted variants first, so that the intended path is rarely accessed. It may be on a backup volume,
+        # where an access can hang.
         if any(_in_use(given, name, other) for other in quoted) and not _in_use(given, name, text):
             others += quoted
         if used := next((other for other in others if _in_use(given, name, other)), None):

@@ -78,7 +78,7 @@ class Address:
     def withdraw(self) -> None:
         """Make new clients wait for the next server."""
         if not self.is_published:
-            # The address file is not this server's, and another server may have written it by now.
+            # Do not delete the address file: this server has not written it, and another server may have by now.
             return
         # Windows cannot delete a file that a client is reading. That client's connection then fails, and it retries.
         with suppress(FileNotFoundError, PermissionError):

@@ -246,8 +246,8 @@ class _GuardedFile:
     def _check_after_sync(self) -> None:
         last = self._last
         if not self._has(self._previous):
-            # Another process overwrote the file with a copy between the last check and the write. Zero the frame just
-            # written, because a frame beyond the copy's end would make the copy look corrupt.
+            # Another process has overwritten the file with a copy between the last check and this write. Zero the frame
+            # that was just written, because a frame beyond the copy's end would make the copy look corrupt.
             if last is not None and self._has(last):
                 write_all(self._file, bytes(last.end - last.start), last.start)
                 self._file.fdatasync()

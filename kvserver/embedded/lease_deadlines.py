@@ -1,15 +1,16 @@
-"""Lets leases age while no embedded server runs, however the last one ended.
+"""Makes leases keep expiring while no embedded server runs, even if the last server was killed.
 
-A restart gives a lease its TTL again, because its holder could not renew it. But an embedded server restarts for each
-occasional script, so an expiring key, or the lock of a killed process, would never expire. And no live holder is kept
-from renewing, because it starts the next server itself.
+A normal server resets each lease to its full TTL when it restarts, because the holder could not renew it meanwhile. An
+embedded server, however, restarts whenever a script uses it. With that rule, an expiring key or the lock of a killed
+process would never expire. Nor do live holders need the rule, because they start the next server themselves.
 
 So the server appends a lease's wall-clock deadline to a file before it acknowledges a grant or a renewal. Each line is
-a JSON object that is valid by itself, and only for the next Raft term: any other server in between may have renewed
-the leases. A lease without a line gets its TTL again. An exit for lack of users leaves a single line.
+a self-contained JSON object. It is valid only for the next Raft term, because any other server that ran in between may
+have renewed the leases. A lease without a line gets its full TTL again. A server that exits because it has no clients
+compacts the file to a single line.
 
-The page cache survives the process. Against a power loss, which also ends every holder, the file is synced only when a
-deadline has moved by more than ``limits.LEASE_GRACE_SECONDS``.
+A write to the page cache survives a crash of the process, and a power loss ends the lease holders too. The file is
+therefore synced only when a deadline has moved by more than ``limits.LEASE_GRACE_SECONDS``.
 """
 
 from __future__ import annotations

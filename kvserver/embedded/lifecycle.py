@@ -174,8 +174,8 @@ def _wait_for_directory(files: EmbeddedFiles) -> ExitStack:
     while (lock := try_lock_directory(files.data_dir)) is None and time.monotonic() < give_up_at:
         time.sleep(_PREDECESSOR_POLL_SECONDS)
     if os.path.isdir(files.member) and (member := try_lock_directory(files.member)) is not None:
-        # The lock was free, so no regular kvserver is running there. Any writer is another process, such as a copy, so
-        # wait until it has finished.
+        # The directory's lock was free, so no regular kvserver is running there. Some other process may still be
+        # writing, for example to copy a store into place, so wait until it has finished.
         member.close()
         wait_until_quiet(files.member)
     return lock or ExitStack()

@@ -54,7 +54,8 @@ class CompactionJob:
             if self._running is None:
                 target = store.oldest_pin(store.compact_revision)
                 if target <= self.done_revision:
-                    # A reader has pinned the revisions that would be removed next. Check again in the next step.
+                    # A reader has pinned the revisions that would be removed next, so wait and check again in the next
+                    # step.
                     yield
                     continue
                 self._running = self._remove_below(target)
@@ -70,8 +71,8 @@ class CompactionJob:
         # The log's open tail chunk may contain revisions up to the target. Seal it, because only sealed chunks can be
         # rewritten.
         log.seal()
-        # For each key, this holds twice the position in its history of the last version visited, plus 1 if that version
-        # is a removed tombstone.
+        # Each value packs two facts about the last visited version of a key, as `2 * position + is_removed`: its
+        # position in the key's history, and whether it is a tombstone that has been removed.
         places: dict[bytes, int] = {}
         dead: list[tuple[int, bytes]] = []
         released: list[bytes] = []

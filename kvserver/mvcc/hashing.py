@@ -45,7 +45,7 @@ def hash_slices(store: Versions, revision: int) -> Generator[None, None, tuple[i
     if revision > store.revision:
         raise errors.FutureRevisionError
     if revision < 0:
-        # No record has a negative revision, so the hash covers only the name of etcd's bucket, "key".
+        # For a negative revision, no record is included, so the hash covers only the name of etcd's bucket, "key".
         return extend(0, b"key"), compacted, revision
     if revision == 0:
         revision = store.revision

@@ -87,7 +87,7 @@ class Txn:
         left = operations_max - (count if count > longest else longest)
         summary = summary or Summary()
         self.summary = summary
-        # Besides its compares and operations, the txn itself is charged as 2 for the cost of unpacking it.
+        # Count the txn's compares and operations against the limit, plus 2 for the cost of unpacking the txn itself.
         summary.room -= count + successes + failures + 2
         if summary.room < 0:
             raise _NoRoomError
@@ -146,7 +146,8 @@ class Txn:
 
         Joining a wait queue reads and compares the whole queue, which costs many times more than the put.
         """
-        # Reads may be dropped only from a plain txn. In any other, a read could make the whole txn fail.
+        # Reads may be dropped only from a plain txn. In any other txn, a read can fail, and that would make the whole
+        # txn fail.
         assert self.summary.is_plain
         self.summary.ranges = self._keep_writes()
         self.has_ranges = bool(self.summary.ranges)
@@ -283,7 +284,7 @@ def is_long(request: TxnRequest, size: int) -> bool:
             operations += len(txn.compare) + len(txn.success) + len(txn.failure)
             if operations > APPLY_KEYS_AT_ONCE:
                 return True
-            # The txn itself is charged as 2 operations, for the cost of unpacking it.
+            # Add 2 for the cost of unpacking the txn itself.
             operations += 2
         level = [each.request_txn for txn in level for each in txn.success[:] + txn.failure[:] if _is_nested(each)]
     return False

@@ -131,7 +131,7 @@ class Versions:
 
     @property
     def bumped_revisions(self) -> tuple[int, ...]:
-        """The retained revisions that restores and forced clusters bumped the store to."""
+        """The uncompacted revisions to which a restore or ``--force-new-cluster`` has moved the store forward."""
         record = self._live.get(b"")
         if record is None:
             return ()

@@ -142,8 +142,8 @@ class Leases:
         raft = self._engine.raft
         machine = self._engine.machine
         if not raft.is_leader or machine.applied_term != raft.term:
-            # Unapplied entries of another leader may contain lease checkpoints. This member tracks only the checkpoints
-            # that it proposed itself.
+            # Assume the worst unless this member leads and has applied all earlier leaders' entries. Those may contain
+            # lease checkpoints, and this member tracks only the checkpoints that it proposed itself.
             return True
         applied = machine.applied_index
         committed = raft.commit_index

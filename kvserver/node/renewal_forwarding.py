@@ -1,10 +1,11 @@
 """Forwards a follower's lease renewals to the leader, in batches.
 
-One batch is in flight at a time, and names each lease once, so a client that repeats its unanswered renewals adds no
-load on the leader. A renewal never joins a call in flight, which the leader may have served before it was sent.
+Only one batch is in flight at a time, and it names each lease once, so a client that repeats its unanswered renewals
+adds no load on the leader. A new renewal always waits for the next batch, because the leader may have served the batch
+in flight before the client sent that renewal.
 
-A batch must not wait for the log, or one lease would delay all others. So the leader skips such a lease, and it gets a
-call of its own.
+If renewing one lease needs a log write, that would delay the whole batch. So the leader skips that lease, and the
+follower renews it with a separate call.
 """
 
 from __future__ import annotations

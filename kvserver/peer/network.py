@@ -183,7 +183,8 @@ class Network:
         self._named = dict(peers)
         for (member_id, _), incoming in list(self._incoming.items()):
             if self._is_removed(member_id):
-                # The removed member will redial, and the 410 Gone response then tells it that it was removed.
+                # Close the removed member's connection. It will redial, and the 410 Gone response then tells it that it
+                # was removed.
                 incoming.close("removed from the cluster")
         if self._identity is not None:
             self._connect()
@@ -217,7 +218,8 @@ class Network:
 
     def _send_commit_updates(self) -> None:
         self._updates_timer = None
-        # The updates that this timer was set for have been superseded, and the current ones are not due yet.
+        # The updates that this timer was set for have been superseded, and the current ones are not due yet, so set the
+        # timer again.
         if self._commit_updates and self._loop.time() < self._updates_due:
             self._updates_timer = self._loop.call_at(self._updates_due, self._send_commit_updates)
             return
@@ -281,8 +283,8 @@ class Network:
         def connected() -> None:
             for (from_id, _), incoming in self._incoming.items():
                 if from_id == member_id and self._judge(member_id, incoming.process_id) is not Verdict.ADMIT:
-                    # If the connection is from a clone, the clone redials, and `_admit` then rejects it with an
-                    # explanation.
+                    # Close a connection that may be from a clone. The clone then redials, and `_admit` rejects it with
+                    # an explanation.
                     incoming.close("another process responds at the member's address")
 
         def gone() -> None:

@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 
 class SecureTransport(asyncio.Transport, asyncio.Protocol):
-    """Acts as the protocol of a plain transport and as a TLS transport. Hot path: benchmark "range, TLS".
+    """A TLS transport that wraps a plain transport, and acts as its protocol. Hot path: benchmark "range, TLS".
 
     Args:
         machine: the connection's TLS state, after the handshake.

@@ -1,8 +1,9 @@
 """The tail marker, which reveals that the newest WAL segment is missing or was cut short.
 
-Each segment vouches for its predecessor, but nothing in the log vouches for the newest. So an empty file
-``0-tail-<sequence, 16 hex digits>-<bytes>`` records that segment and its allocated size. The name holds everything, so
-one rename updates it. It sorts before the segments, so that an interrupted copy in name order includes it.
+Each segment proves that its predecessor existed, but nothing in the log proves that the newest segment did. So an empty
+file ``0-tail-<sequence, 16 hex digits>-<bytes>`` records that segment and its allocated size. All information is in the
+name, so one rename updates it. The name sorts before those of the segments, so that a copy that goes by name includes
+the marker even if it is interrupted.
 
 The marker never claims more than is durable, and covers a segment before any write in it is acknowledged. Segments are
 preallocated, so ordinary writes do not change it. In an older directory, the marker may be absent or lag.

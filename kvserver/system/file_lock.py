@@ -81,7 +81,8 @@ def try_lock_temporary(path: str) -> ExitStack | None:
             held.enter_context(file)
         else:
             held.enter_context(file)
-            # The previous holder may have deleted the file after it was opened here, which makes this lock worthless.
+            # If the previous holder has deleted the file since it was opened here, the lock is on a deleted file and
+            # excludes no other process.
             if not is_at(file.fileno(), path):
                 return None
             held.callback(_delete, path)

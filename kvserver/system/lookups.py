@@ -56,7 +56,8 @@ _succeeded: dict[_Key, Lookup[Any]] = {}
 _repeat_claims: dict[_Key, object] = {}
 """The names whose lookup was repeated, until both queries have returned. ``setdefault`` claims a name atomically."""
 
-# The process ID in the key is not always enough: in a new PID namespace, a child can have the same ID as its parent.
+# Register a fork hook too, because the process ID in the key is not always enough: in a new PID namespace, a child can
+# have the same ID as its parent.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_running.clear)
     os.register_at_fork(after_in_child=_repeat_claims.clear)

@@ -60,8 +60,8 @@ class Conversion:
         if slices is None:
             return
         now = time.monotonic()
-        # Run for a quarter of the time that other work has used since the last slice, so that a busy event loop does
-        # not starve a large response.
+        # Run for a quarter of the time that other work has used since the last slice, so that a large response still
+        # makes progress on a busy event loop.
         share = (now - self._paused_at) / 4
         until = now + min(max(share, limits.JSON_SLICE_SECONDS_MIN), limits.JSON_SLICE_SECONDS_MAX)
         try:

@@ -36,7 +36,7 @@ SETTINGS_INITIAL_WINDOW_SIZE = 4
 SETTINGS_MAX_FRAME_SIZE = 5
 SETTINGS_MAX_HEADER_LIST_SIZE = 6
 SETTINGS_KVSERVER = 0xF6B7
-"""Tells a client that its peer is the server itself. A proxy ignores an unknown setting, and does not forward it."""
+"""The server sends this setting to show a client that no proxy is between them. Proxies drop unknown settings."""
 
 WINDOW_MAX = 0x7FFFFFFF
 STREAM_ID_MAX = 0x7FFFFFFF

@@ -321,7 +321,8 @@ class HeaderDecoder(Generic[_Value]):
             if suffix.lstrip(_INDEXED):
                 return None
             key = (before, suffix.translate(_SHIFTS[inserted + indexed & 127]))
-            # Allow for the table entries that inserting the timeout may evict before the fields after it are read.
+            # Inserting the timeout field into the table can evict old entries that the later fields refer to. So use
+            # the cache only if those entries are at least this far from being evicted.
             margin = 8
         else:
             suffix = b""

@@ -1,4 +1,4 @@
-"""Clone detection for single-member clusters. In larger clusters, ``peer.clone_detector`` detects them."""
+"""Clone detection for single-member clusters. In larger clusters, ``peer.clone_detector`` detects clones."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def _find_twins(given: Config, own_urls: Sequence[str], member_id: int, pr
         log.debug("cannot check for clones: %s", error)
         return []
     answers, _ = await query_statuses(sorted({*own_urls, *await addresses.join_urls(given)}), token)
-    # Ignore machines that report no status ("standing") yet. Such a machine may still replace the ID that came with its
-    # disk image.
+    # Ignore machines that have no status ("standing") yet. Such a machine may have a copied disk image, but may still
+    # choose a new ID.
     same = {url: answer for url, answer in answers.items() if answer["standing"] and answer["id"] == member_id}
     return [url for url, answer in same.items() if answer.get("process") != process_id]

@@ -241,8 +241,8 @@ class HealingPolicy:
         oldest = self._now - 2 * times.takeover_seconds
         self._asking_since = {one: since for one, since in self._asking_since.items() if since > oldest}
         asking_seconds = self._now - self._asking_since.setdefault(applicant.id, self._now)
-        # The applicant may be the existing member, restarted with an empty disk. They are certainly two machines only
-        # if the member has responded well after the applicant's first request.
+        # Reject the applicant only if the existing member has responded well after the applicant's first request.
+        # Otherwise the applicant may be that same member, restarted with an empty disk.
         if self.detector.healthy_seconds(rival.member_id) and asking_seconds - silent_seconds > times.lapse_seconds:
             raise KvError(
                 f"kvserver: {applicant} cannot join, since the member {rival.name} runs at "

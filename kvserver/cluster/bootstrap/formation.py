@@ -113,8 +113,8 @@ class MachineStatus(JsonValue):
 
     Attributes:
         machine: The responding machine.
-        sees: The sorted IDs at its addresses. Empty until it sees the expected number.
-        promise: The proposal that it has promised or started with.
+        sees: The sorted IDs of the machines at its ``--join`` addresses. Empty until it sees the expected number.
+        promise: The bootstrap proposal that it has agreed to, or has started with.
         cluster_id: The cluster whose data it has, or 0.
         hindrance: Why it cannot bootstrap. The name is part of the wire format.
         content: Identifies the backup that it would start from, or "".
@@ -285,7 +285,8 @@ class Formation:
         is_complete = all(map(answers.get, addresses)) and len(listed) >= self._size and own in listed
         if is_complete and not twins:
             return RenewId() if self._has_proposed_to_none_of(listed) else None
-        # The cluster is already serving clients without this founder, so the machine can join it as a new member.
+        # The cluster already serves clients although this founding member never started, so the machine can take a new
+        # ID and join as a new member.
         if served and not twins:
             return RenewId()
         return Wait(

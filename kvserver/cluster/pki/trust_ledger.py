@@ -6,8 +6,8 @@
     issued/<serial>      the holder, for revocation: clients/NAME or members/NAME, and the member ID
     expires/<serial>     the expiry as a Unix timestamp; some stored client certificates have none
 
-After a restore, a certificate can be revoked by name only if it was issued before the last ``kvserver cert save``, or
-if a machine renewed its own from such a certificate.
+After a restore, the ledger knows only the certificates that were issued before the last ``kvserver cert save``, and
+those that machines obtained by renewing them. Only these certificates can be revoked by name.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class TrustLedger:
             await self.change(entries)
 
     async def begin(self, settings: Mapping[str, str | None]) -> None:
-        """Write the initial settings, unless another member has."""
+        """Write the initial settings, unless another member has already written them."""
         await self._propose({SINCE: str(int(time.time())), **settings}, {SINCE: None})
 
     async def change(self, changes: Mapping[str, str | None], expected: Mapping[str, str | None] | None = None) -> None:

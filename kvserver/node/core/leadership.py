@@ -154,7 +154,8 @@ class LeadershipTransfer:
         able = [
             (progress.recent_active, progress.match, -member)
             for member, progress in raft.status().progress.items()
-            # Each quorum check clears `recent_active`, so a member that was active before the last check counts too.
+            # Count a member that was active before the last quorum check too, because each such check clears
+            # `recent_active`.
             if member in candidates and (progress.recent_active or progress.was_active)
         ]
         return -max(able)[-1] if able else 0

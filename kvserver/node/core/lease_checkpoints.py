@@ -104,15 +104,16 @@ class LeaseCheckpoints:
         return (
             self._settings.lease_checkpoints
             and self._raft.is_leader
-            # Until an entry of this term is applied, a checkpoint of an earlier leader may still be unapplied.
+            # Wait until an entry of this term is applied. Until then, a checkpoint from an earlier leader may still be
+            # unapplied.
             and machine.applied_term == self._raft.term
             and knows_format_4(machine.membership.cluster_version)
         )
 
     def _due(self, lease: Lease, *, at_shutdown: bool) -> int:
         """Return the seconds to record for a lease; 0 if no checkpoint is due."""
-        # Short leases, such as those of nearly all sessions, need no checkpoint unless inherited from an earlier
-        # leader.
+        # A lease with a short TTL, as nearly all sessions have, needs no checkpoint unless this leader inherited it
+        # from an earlier leader.
         is_short = lease.ttl <= limits.LEASE_GRACE_SECONDS and not lease.is_inherited
         if is_short or lease.expiry is None:
             return 0
@@ -122,8 +123,8 @@ class LeaseCheckpoints:
             # again.
             left -= self._settings.election_timeout_seconds
         recorded = self._lessor.checkpoints.get(lease.lease_id, lease.ttl)
-        # After a lease's first checkpoint, its next renewal needs a log write. Further checkpoints add no such cost, so
-        # they can be more frequent.
+        # Delay a lease's first checkpoint more than later ones. The first makes the lease's next renewal need a log
+        # write, whereas further checkpoints add no such cost.
         share = limits.LEASE_CHECKPOINT_FIRST_SHARE if recorded == lease.ttl else limits.LEASE_CHECKPOINT_NEXT_SHARE
         if not at_shutdown and recorded - left < min(share * recorded, limits.LEASE_CHECKPOINT_SECONDS):
             return 0

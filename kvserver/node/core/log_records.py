@@ -64,7 +64,7 @@ OVERDRAFT_PUT = b"\x1a"
 OVERDRAFT_TXN = b"\x1b"
 """A reserve write that ``overdraft`` must admit too. Since data format 5."""
 FORMAT_VERSION = b"\x1c"
-"""``CLUSTER_VERSION`` since data format 5. A server that knows only an earlier format stops at this kind."""
+"""Replaces ``CLUSTER_VERSION`` from data format 5 on, so that an older server stops at this unknown kind of entry."""
 PUT_BY_TIER = (PUT, RESERVE_PUT, RESERVE_PUT, OVERDRAFT_PUT)
 TXN_BY_TIER = (TXN, RESERVE_TXN, LAST_RESERVE_TXN, OVERDRAFT_TXN)
 """The kind of a put and of a txn for each ``reserve.Tier``."""

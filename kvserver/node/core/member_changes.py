@@ -155,7 +155,7 @@ class MemberChanges:
             self._withdraw(local.leader_call)
             for request in [request for request in self._requests if request.change == local.change]:
                 self._requests.remove(request)
-                # Another caller may have requested the same change. This error makes that caller retry.
+                # Another caller may have requested the same change. This error makes that caller retry its request.
                 request.done(errors.NotLeaderError())
         self._end(local, errors.DeadlineExceededError())
 
@@ -349,7 +349,7 @@ def _check_removal(voters: list[Member], member_id: int, active: Collection[int]
     remaining = [member for member in voters if member.member_id != member_id]
     if sum(map(_is_started, remaining)) < len(remaining) // 2 + 1:
         raise errors.MemberNotEnoughStartedError
-    # Removing an inactive member does not reduce the number of active voters.
+    # Allow the removal of an inactive member, because it does not reduce the number of active voters.
     if member_id not in active:
         return
     running = sum(member.member_id in active for member in voters)

@@ -163,8 +163,9 @@ class Membership:
         urls = {url for member in others for url in member.peer_urls}
         newcomer = MemberMessage.FromString(change.context)
         if newcomer.isLearner and newcomer.name:
-            # A learner with a name marks a change that the autopilot has already validated, and that may reuse a peer
-            # URL. It admits a spare in place of a voter, or it moves a member (see `move`).
+            # Skip the checks for a learner that already has a name, which marks a change that the autopilot has
+            # validated. Such a change adds a spare in place of a voter, or moves a member (see `move`), and may reuse a
+            # peer URL.
             return
         if not urls.isdisjoint(newcomer.peerURLs):
             raise errors.PeerUrlExistsError

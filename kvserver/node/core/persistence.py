@@ -228,8 +228,9 @@ class GroupCommit:
             raft = self._raft
             # The log before the snapshot is about to be deleted and may hold the last hard state, so rewrite it.
             commit = min(raft.commit_index, raft.log.handed_stable)
-            # The marker is written ahead of a write that found no disk space. That write may replace entries that are
-            # on disk now, so the stored commit index must not cover those entries.
+            # If this marker is written before an earlier write that failed for lack of disk space, store a lower commit
+            # index. The retry of that write may replace entries that are on disk now, so they must not be marked as
+            # committed.
             if self._overtaken is not None:
                 commit = raft.log.committed_limit() if raft.log.snapshot is None else raft.log.applied
             hard_state = HardState(raft.term, raft.vote, commit)

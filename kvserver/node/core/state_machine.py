@@ -598,7 +598,7 @@ class StateMachine:
             raise
 
     def _reserve_budget(self) -> Budget:
-        """Return the smallest published budget. Learners count only for entries from before data format 5."""
+        """Return the smallest budget that a member has published. Since data format 5, learners are ignored."""
         budgets = self.space.budgets
         if not knows_format_5(self.membership.cluster_version):
             return smallest(budgets.values())
@@ -633,7 +633,7 @@ class StateMachine:
         return job if request.physical else answer
 
     def _apply_revision_bump(self, data: bytes, request: object) -> Result:
-        # After a restore, every member proposes a revision bump. Only the first of these entries takes effect.
+        # After a restore, every member proposes to raise the revision. Only the first of these entries takes effect.
         if self.is_bump_pending:
             self.is_bump_pending = False
             self.before_notify()
@@ -720,7 +720,7 @@ class StateMachine:
                 "start the newer version, or restore a backup"
             )
         if is_too_old(version, self.membership.cluster_version):
-            # A log may hold a lower version after a higher one, but the cluster version never decreases.
+            # Ignore a lower version. A log may hold one after a higher one, but the cluster version never decreases.
             return b""
         self.membership.cluster_version = version
         log.info("enabled capabilities for version %s", self.membership.cluster_version)

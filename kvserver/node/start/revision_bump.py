@@ -45,7 +45,7 @@ def clock_revision(now: float, revision: int) -> int:
 
 
 def bump_target(now: float, revision: int) -> int:
-    """Return the revision at which a store continues that is at ``revision``, but may have lost later writes."""
+    """Return the revision to jump to, for a store that is at ``revision`` but may have lost later writes."""
     by_clock = clock_revision(now, revision)
     if by_clock > revision:
         return by_clock

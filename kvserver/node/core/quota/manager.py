@@ -150,7 +150,7 @@ class SpaceManager:
         return self.budgets.promotion_obstacle(learner_id) if self.is_auto else ""
 
     def problems(self) -> list[str]:
-        """Describe the limit behind the alarm, a stalled compaction, and why this member cannot be promoted."""
+        """Describe the limit that raised the alarm, any stalled compaction, and any obstacle to being promoted."""
         found = [self._obstacle] if self._obstacle else []
         if self._stall.is_reported(self._machine.now):
             found.append(STALLED)
@@ -167,8 +167,8 @@ class SpaceManager:
         self._undo_window.observe(self.usage().total)
         has_fallen = self.budgets.disk_bytes < disk_bytes * (1 - limits.DISK_REPUBLISH_SHARE)
         if has_fallen and self._machine.store.size_bytes > self.budgets.disk_bytes:
-            # Let compaction remove the history that is kept for undo. Otherwise the disk would have no room for a
-            # snapshot.
+            # The disk limit has fallen below the store's size. Let compaction remove the history that is normally kept
+            # so that changes can be undone, or the disk would have no room for a snapshot.
             self._undo_window.close()
 
     # -- proposals ------------------------------------------------------------------------------------------------
@@ -197,7 +197,7 @@ class SpaceManager:
             self._raise_alarm()
 
     def note_overdue_write(self) -> None:
-        """Note that a write has waited for compaction in vain. It counts as a rejection if compaction is stalled."""
+        """Record that a write timed out waiting for compaction. It counts as a rejection if compaction is stalled."""
         if self._stall.note_overdue_write(self._machine.now):
             self.rejections += 1
 

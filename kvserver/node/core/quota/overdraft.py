@@ -1,7 +1,7 @@
-"""The rules for the last part of the reserve, and for the overdraft beyond the budget. Since data format 5.
+"""The rules for writes to a nearly full store (the end of the reserve) or an overfull one (the overdraft).
 
-``reserve`` lets a write add a little each time, so enough failing jobs would use up the reserve. These rules apply in
-addition, and look at what a write adds permanently:
+The rules apply since data format 5. The ``reserve`` module lets each write add a little, so enough failing jobs would
+use up the reserve. These additional rules limit what a write adds permanently:
 
 - a txn that *ends a claim* must not grow the store. In the last part of the reserve an acknowledgement still may;
 - in the overdraft no write may grow the store, except for leased keys with their companions, updates under a guard,

@@ -1,7 +1,7 @@
-"""Tells a stalled compaction from one that is only behind.
+"""Distinguishes a stalled compaction from one that is only slow.
 
-Writes time out in both cases. A compaction that is behind catches up once the clients back off. One that is stalled,
-for example because a reader holds on to old revisions, needs an operator.
+Writes time out in both cases. A slow compaction catches up once the clients back off. A stalled compaction needs an
+operator, for example because a reader keeps old revisions pinned.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ STALLED = (
 
 
 class StallDetector:
-    """Compares the progress of compaction each time that a write has waited for it in vain."""
+    """Checks whether compaction has made progress, each time that a write times out waiting for it."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -43,7 +43,7 @@ class StallDetector:
         return True
 
     def is_reported(self, now: float) -> bool:
-        """Return whether a stall has recently failed a write, and still lasts."""
+        """Return whether a write has recently failed because compaction is stalled, and compaction is still stalled."""
         return now < self._reported_until and not self._has_progressed()
 
     def _has_progressed(self) -> bool:
