@@ -1,4 +1,4 @@
-"""``python -m recipes.ctl`` runs ``kvctl`` with this interpreter. So does ``kvserver --console``."""
+"""Runs ``kvctl`` as ``python -m recipes.ctl``, which is also how ``kvserver --console`` starts it."""
 
 from __future__ import annotations
 

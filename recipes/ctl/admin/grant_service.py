@@ -77,7 +77,8 @@ async def _grant(client: Client, role: str, grants: Sequence[Grant]) -> None:
     for needed, _ in grants:
         access = held.get((needed.key, needed.range_end))
         if access not in (needed.access, "readwrite"):
-            # A grant replaces the role's access to its range, so combine it with any access that the role already has.
+            # A new grant replaces the role's existing access to the same range. If the role already has the other kind
+            # of access, grant both kinds.
             wanted = needed if access is None else replace(needed, access="readwrite")
             await client.auth.grant_permission(role, wanted.access, wanted.key, range_end=wanted.range_end or None)
 

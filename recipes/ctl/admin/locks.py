@@ -35,7 +35,7 @@ def elections(invocation: Invocation) -> None:
 def release(invocation: Invocation) -> None:
     """Print a lock's holder and delete its key. The lease is not revoked: other keys may be attached to it."""
     name = one_name(invocation, "lock")
-    # Without a name, treat the word "release" as a prefix of the locks to list.
+    # If no lock is named, "release" is not a subcommand, so list the locks whose names start with "release".
     if name is None:
         command = kvctl_command("locks release", "NAME", namespace=invocation.flags.text("namespace"))
         invocation.eprint(f"to release a lock, specify its name: {command}")

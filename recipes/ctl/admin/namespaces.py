@@ -100,7 +100,7 @@ async def _warn_of_missing_arguments(invocation: Invocation, client: Client, kin
 
     A script that lists its queue named "jobs" is correct, and gets no warning.
     """
-    # On a terminal, the subcommand's usage has already been shown.
+    # No warning is needed on a terminal, where the subcommand's usage has already been shown.
     if invocation.stderr.isatty():
         return
     subcommand = next((child for child in invocation.command.children if child.name == name), None)

@@ -49,7 +49,7 @@ def run(invocation: Invocation) -> None:
     topic = one_name(invocation, "topic")
     if topic is None:
         columns: tuple[str, ...] = ("topic", "messages", "oldest", "newest", "gone", "groups")
-        # Give these two columns other headings, because OLDEST is an age in other tables, and here it is an offset.
+        # Rename these two columns in the output. Here they hold offsets, whereas OLDEST is an age in other tables.
         offsets = {"oldest": "first_offset", "newest": "last_offset"}
         show(invocation, listed(invocation, RecipeKind.TOPIC, _topics), columns, offsets)
     else:
@@ -91,8 +91,8 @@ def _topic_and_group(invocation: Invocation) -> tuple[str, str]:
 
 def _print_tracebacks(invocation: Invocation, failures: Iterable[Json]) -> None:
     """Print the tracebacks below a table, if they were asked for. JSON always has them."""
-    # The flag may not be declared, because a topic that is named like a subcommand is listed with that subcommand's
-    # flags.
+    # Test `given` first, because the current command may not declare --tracebacks. That happens if a topic has the name
+    # of a subcommand, whose flags then apply.
     is_wanted = "tracebacks" in invocation.flags.given and invocation.flags.on("tracebacks")
     if not is_wanted or invocation.printer().name == "json":
         return
@@ -164,8 +164,8 @@ async def _skip_candidates(name: str, group: str, client: Client) -> str:
     if calls and layout.is_claimed:
         running = ", ".join(describe_call(call, time.time()) for call in sorted(calls, key=lambda call: call.since))
         return readable(f"; running: {running}; failing: {failing or 'none'}")
-    # No long call is recorded, but members that iterate over the messages never record one. So list the oldest waiting
-    # offsets instead.
+    # No member has reported a long-running handler call, but members that iterate over the messages never report one.
+    # So list the oldest waiting offsets instead.
     oldest = " ".join(map(str, sorted(shard.oldest for shard in shards if shard.oldest)))
     waiting = f"{oldest} (these messages may be healthy)" if oldest else "none"
     return readable(f"; failing: {failing or 'none'}; the oldest waiting offset of each shard: {waiting}")
@@ -193,7 +193,8 @@ def seek(invocation: Invocation) -> None:
 
     async def move(client: Client) -> SeekResult:
         keys = TopicKeys(name)
-        # Read the notice before the seek, so that a failure of this read cannot hide a seek that has succeeded.
+        # Read the notice before the seek. If it were read afterwards and failed, the command would report an error
+        # although the seek had succeeded.
         notice = await if_permitted(retried_notice(client, keys, group), "")
         if is_dry_run:
             effect = await preview_seek(client, keys, group, position)

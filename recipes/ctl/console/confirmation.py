@@ -13,16 +13,16 @@ SURE = "sure"
 """The form field that holds the confirmation."""
 
 SEEN = "seen"
-"""The form field that identifies what the confirmation page showed."""
+"""The form field that identifies the state which the confirmation page showed, to detect later changes."""
 
 
 def is_confirmed(ctx: RequestContext, name: str = "") -> bool:
-    """Return whether the form is the answer to a confirmation page, with the name that the page asked for."""
+    """Return whether the form was submitted from a confirmation page, with ``name`` typed in if one is required."""
     return _as_seen(ctx.form.text(SURE)) == _as_seen(readable(name) or "yes")
 
 
 def _as_seen(name: str) -> str:
-    """Drop the differences that nobody can see in order to type them: the kinds of spaces, and joiners."""
+    """Normalize a name for comparison, ignoring what a user cannot see: special spaces and zero-width joiners."""
     return "".join(letter for letter in unicodedata.normalize("NFKC", name) if letter.isprintable())
 
 

@@ -15,11 +15,11 @@ from recipes.ctl.inventory.summaries import as_text
 Sign: TypeAlias = Literal["+", "-", " ", "…"]
 
 LINES_MAX = 10_000
-"""A longer diff ends with the number of lines that it omits."""
+"""A diff is cut off after this many lines, and ends with the number of omitted lines."""
 
 LINE_CHARS_MAX = 1000
 CONTEXT_CHARS = 60
-"""Of a line that is longer than the maximum, the diff shows only the changed part with this much context."""
+"""For a line longer than ``LINE_CHARS_MAX``, the diff shows only the changed part and this much context."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ def _context(texts: Sequence[str]) -> Iterator[Line]:
 
 
 def _changed_parts(old: str, new: str) -> tuple[str, str]:
-    """Return two versions of a line. If they are long, omit most of what they share at both ends."""
+    """Return the old and the new version of a line. If they are long, shorten their common prefix and suffix."""
     if max(len(old), len(new)) <= LINE_CHARS_MAX:
         return old, new
     head, tail = (max(0, shared - CONTEXT_CHARS) for shared in common_ends(old, new))
@@ -87,7 +87,10 @@ def _changed_parts(old: str, new: str) -> tuple[str, str]:
 
 
 def compare_values(old: bytes | None, new: bytes | None) -> list[Line]:
-    """Return the diff of two values of a key, formatted if that shows their difference. None means an absent key."""
+    """Return the diff of two values of a key, where None means that the key is absent.
+
+    The values are pretty-printed first, unless they differ only in their formatting.
+    """
     before, after = old or b"", new or b""
     if before == after:
         return []

@@ -1,4 +1,4 @@
-"""The pages that answer a request which has failed, or whose sender must sign in."""
+"""The pages that are shown when a request fails or the user must sign in."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def requires_sign_in(error: BaseException | None) -> bool:
 
 
 async def form_again(route: Route, ctx: RequestContext, error: RequestError | RecipeError) -> Page:
-    """Return the page of a form whose action has failed, with the user's input and the reason."""
+    """Return a page that shows a form again after its action has failed, with the user's input and the error."""
     failure = error_page(error, 500)
     text = str(failure.values["text"])
     problem = text if isinstance(error, RequestError) else f"{failure.title}: {text}"

@@ -1,4 +1,4 @@
-"""Converts documents to the text of a form and back, without changing what was not edited. No I/O.
+"""Converts documents to and from the text of an edit form, without changing the unedited parts. No I/O.
 
 A single line of JSON is indented for editing. Only whitespace between tokens changes. Unlike a round trip through a
 parser, this preserves number formats, key order and duplicate keys.
@@ -19,10 +19,10 @@ _FIELD = re.compile(r'"[^"\\]*": ')
 _LINE_ENDING = re.compile(r"\r\n|\r|\n")
 
 INDENTS_MAX = 32
-"""Indenting multiplies the size of a document by its depth."""
+"""JSON that is nested deeper than this is not indented, because indenting multiplies its size by its depth."""
 
 UNFOLDED_CHARS_MAX = 1_000_000
-"""A single line is edited as it is if its indented form is longer. That form might not fit into a request."""
+"""JSON stays on one line if indenting would make it longer than this, so that the form fits into a request."""
 
 STYLES = {"wide": (", ", ": "), "tight": (",", ":")}
 """Common single-line styles, as item separator and key separator."""
@@ -89,7 +89,7 @@ def to_single_line(text: str, style: str) -> str:
 
 
 def join_lines(text: str, style: str) -> str:
-    """Undo the indentation of a text in brackets, which an edit may have turned into invalid JSON.
+    """Join an indented array or object into one line, even if an edit has made it invalid JSON.
 
     >>> join_lines("[\\n  80,\\n  https\\n]", "wide")
     '[80, https]'
@@ -97,7 +97,7 @@ def join_lines(text: str, style: str) -> str:
     lines = [line.strip(" \t") for line in text.strip(" \t\n").split("\n")]
     if len(lines) == 1 or (lines[0], lines[-1]) not in (("[", "]"), ("{", "}")):
         return text
-    # Joining two items that have no comma between them would make one item of them.
+    # Keep the lines if a comma is missing between two items, because joining them would merge the items.
     if any(one[-1] not in ",[{" and following[0] not in "]}" for one, following in pairwise(filter(None, lines))):
         return text
     comma, colon = STYLES[style]
@@ -106,7 +106,7 @@ def join_lines(text: str, style: str) -> str:
 
 
 def to_form(text: str, format: DocumentFormat) -> tuple[str, str]:
-    r"""Return a document as a form shows it, and the style with which :func:`from_form` gives the document back.
+    r"""Return a document's text for an edit form, and the style that :func:`from_form` needs to convert it back.
 
     >>> to_form('{"a":1}', "json"), to_form("[80, 443]", "yaml"), to_form("a: b c\r\n", "yaml")
     (('{\n  "a": 1\n}', 'tight'), ('[80, 443]', 'text'), ('a: b c\r\n', 'windows'))
@@ -121,14 +121,14 @@ def to_form(text: str, format: DocumentFormat) -> tuple[str, str]:
 def from_form(text: str, style: str) -> str:
     """Return the document to store for a form's text. Browsers submit all line endings as CRLF.
 
-    The indentation that :func:`to_form` added is removed again. A text of one line has none, so it stays as typed.
+    The indentation that :func:`to_form` added is removed again. A single-line text is stored as it was typed.
     """
     text = _LINE_ENDING.sub("\r\n" if style == "windows" else "\n", text)
     return to_single_line(text, style) if style in STYLES and "\n" in text.strip() else text
 
 
 def with_line_endings(text: str, original: str) -> str:
-    r"""Return an edited text with the mixed line endings of its original.
+    r"""Return an edited text with the line endings of the original, which may mix LF and CRLF.
 
     >>> with_line_endings("a\nB\nc\n", "a\r\nb\nc\r\n")
     'a\r\nB\nc\r\n'

@@ -32,7 +32,7 @@ class KeyChecks:
 
     @classmethod
     async def read(cls, client: Client, key: bytes, mask: SecretMask) -> KeyChecks:
-        """Find the configuration whose document, or one of whose fields, a key holds. The mask has read the key."""
+        """Return the checks for a key, including those of its configuration. ``mask`` must have read the key."""
         for owner in (owner for owner in mask.owners(key) if owner and not owner.endswith("/")):
             form = await recorded_form(client, owner)
             if form is None:
@@ -53,15 +53,16 @@ class KeyChecks:
             ConfigInvalidError: The value would destroy settings.
         """
         if self._store is not None:
-            # A role may cover a document without the keys beside it, which the checks read.
+            # Skip the checks if they are denied. They read the configuration's auxiliary keys, and the user's role may
+            # cover only the document.
             await if_permitted(self._check(self._store, new), None)
 
     async def _check(self, store: CommandStore, new: bytes) -> None:
         old = await store.snapshot()
         document = await store.document_with(self._key, new)
         if store.is_tree:
-            # Check only the edited field for placeholders, as `kvctl config set` does. With two of them stored,
-            # neither could be repaired otherwise.
+            # Check only the edited field for placeholders, as `kvctl config set` does. If all fields were checked and
+            # two held a placeholder, each would block the repair of the other.
             field = self._key.removeprefix(to_bytes(f"{store.key}/"))
             check_values(store, {(): nest({field: new}, is_strict=False)})
             try:
@@ -80,7 +81,8 @@ class KeyChecks:
         """Return the reasons why programs may not accept a value."""
         store = self._store
         is_document = store is not None and not store.is_tree
-        # "json" is also the format of any key without an extension, so there it applies only if the old value was JSON.
+        # Any key without a file extension has the default format "json". So require valid JSON only if the old value
+        # was JSON too.
         has_format = self.format != "json" or values.show(old or b"", self._key).kind == "JSON"
         if is_document or (has_format and as_text(new) is not None):
             try:

@@ -62,7 +62,8 @@ async def follow(
             in_trouble = True
             await retry.backoff()
             continue
-        # The read has succeeded, so the cluster is reachable again even if the monitor has not noticed yet.
+        # Clear the outage: the read has succeeded, so the cluster is reachable again even if the monitor has not
+        # noticed yet.
         outage.clear()
         rendered = render(page, ctx)
         changes = _changes(rendered, shown, digest)
@@ -74,7 +75,8 @@ async def follow(
         retry.reset()
         took = now() - began
         await asyncio.sleep(min(DELAY_SECONDS_MAX, max(DELAY_SECONDS, took * DELAY_FACTOR)))
-        # A page that reports outages itself must not wait for its next refresh when the cluster loses its leader.
+        # A page that does not need the cluster shows the cluster's state itself. Refresh such a page as soon as the
+        # cluster may have lost its leader.
         alarm = outage if needs_cluster or was_in_doubt else ctx.monitor.in_doubt
         await _changed(ctx, page, since, alarm)
         if outage.is_set():

@@ -40,12 +40,12 @@ class OnDemandCatalog:
             try:
                 await self._live.check_access()
             except ClientError as error:
-                # Keep the catalog after a transient error, because it reports outages itself.
+                # Keep the catalog after a transient error, because the catalog reports outages itself.
                 if not is_transient(error):
                     self._stop()
         for task in [task for task in self._tasks if task.done()]:
             self._tasks.remove(task)
-            # A task that ended without being cancelled has hit a bug. Raise its error; the next call starts a new
+            # A task that ended without being cancelled has hit a bug. Raise its error; the next call then starts a new
             # catalog.
             if not task.cancelled():
                 self._stop()

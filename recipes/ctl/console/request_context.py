@@ -43,8 +43,8 @@ class Page:
         follows: Keys whose changes trigger a render.
         every: The polling interval in seconds. Polling also detects an unreachable cluster.
         status: The HTTP status.
-        at: The version that an editor starts from. The browser is redirected to a URL that names it, because the Back
-            button reads the page again but restores the old text, which must not pass for an edit of a newer version.
+        at: The version that an editor starts from. The browser is redirected to a URL that contains it. The Back button
+            reloads the page but restores the typed text, which would otherwise count as an edit of the newest version.
         problem: Why the submitted form was not accepted, or "".
         is_result: Whether the page reports a change that the form has made, like :class:`Done`.
     """
@@ -133,7 +133,7 @@ class RequestContext:
         return self.form.text(field) if self.form.text("do") == action else ""
 
     def asked(self, field: str) -> str:
-        """Return what the user entered into a search box. The browser sends it again, so it must have no escapes."""
+        """Return the text of a search box without escaping it, because the browser submits that text again."""
         return self.query.raw(field).decode(errors="replace")
 
     def below(self, prefix: str) -> WatchTarget:

@@ -42,7 +42,7 @@ class Console:
         return f"{scheme}://{f'[{host}]' if ':' in host else host}:{self.port}/"
 
     def url_with_token(self, *, single_use: bool = False) -> str:
-        """Return the URL that lets its visitor act with the console's own credentials. The console must be running."""
+        """Return a URL whose token lets a visitor act with the console's credentials. The console must be running."""
         assert self._visitors is not None
         token = self._visitors.single_use_token if single_use else self._options.token
         return f"{self.url}?token={token}" if self._options.token else self.url
@@ -65,7 +65,7 @@ class Console:
         self._server = HTTPServer(
             application,
             max_body_size=REQUEST_BYTES_MAX,
-            # Given file names instead of a context, Tornado reloads the certificate for each connection.
+            # Pass file names instead of an SSL context, so that Tornado reloads the certificate for each connection.
             ssl_options=tls if self._options.cert_file else None,
         )
         try:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Generic, Protocol, TypeVar
 
 REPEAT_SECONDS = 5.0
-"""How long a form without a confirmation is remembered. Sending it later is no double click, but a new request."""
+"""How long a form that needs no confirmation is remembered. A later repeat is a new request, not a double click."""
 
 CONFIRMATIONS_MAX = 1000
 """How many confirmations a session remembers."""
@@ -19,14 +19,14 @@ class Answer(Protocol):
 
     @property
     def is_result(self) -> bool:
-        """Whether the form has acted, as opposed to leading to a preview or a question."""
+        """Whether the form has made a change, and not only led to a preview or a confirmation page."""
 
 
 T = TypeVar("T", bound=Answer)
 
 
 class Submissions(Generic[T]):
-    """The forms of one session that are running, or that have changed something."""
+    """Tracks a session's forms that are being processed or have made a change, so that none runs twice."""
 
     def __init__(self) -> None:
         self._recent: dict[bytes, asyncio.Future[T]] = {}

@@ -76,7 +76,7 @@ class Query:
             raise RequestError("The request has too many fields.") from None
         self._values: dict[str, list[str]] = {}
         for name, value in pairs:
-            # A field with invalid Base64 keeps its suffix, and `raw` reports it.
+            # A field with invalid Base64 keeps the suffix in its name, so that `raw` can report the error.
             if name.endswith(BASE64):
                 with suppress(ValueError):
                     name, value = name.removesuffix(BASE64), to_text(urlsafe_b64decode(value))
@@ -120,7 +120,7 @@ class Query:
     def number(self, name: str, default: int = 0) -> int:
         """Return an argument as a non-negative integer, or the default if it is missing or empty.
 
-        It may have thousands separators, as the pages show it.
+        Thousands separators are accepted, because the pages show numbers with them.
 
         Raises:
             RequestError: The argument is not such an integer.

@@ -83,7 +83,7 @@ def show(value: bytes, key: bytes = b"") -> FormattedValue:
 
 
 def full_text(value: bytes) -> str:
-    """Format a value for a diff, which needs all of it."""
+    """Format a value for a diff, without truncating it."""
     text = as_text(value)
     return _fields_of(value) or hexadecimal(value) if text is None else pretty_print(text)
 
@@ -93,7 +93,7 @@ def _cut(kind: Kind, text: str, *, can_edit: bool = False) -> FormattedValue:
 
 
 def _kind_of(text: str, key: bytes) -> Kind:
-    """Detect a text's format. YAML and TOML need an extension, because parsing arbitrary text can be costly."""
+    """Detect a text's format. YAML and TOML are tried only for keys with their extension, as parsing is costly."""
     ending = key.rpartition(b".")[2].lower()
     if ending in (b"yaml", b"yml") and _is(text, "yaml"):
         return "YAML"
@@ -110,7 +110,7 @@ def _is(text: str, format: DocumentFormat) -> bool:
 
 
 _JSON_PART = re.compile(r'("(?:[^"\\]|\\.)*+"?)(\s*:)?|(-?\d[\d.eE+-]*|true|false|null)')
-"""A string needs no closing quote, because the text may be truncated."""
+"""Matches JSON's strings, keys, numbers and literals. The closing quote is optional, as the text may be truncated."""
 
 
 def _coloured(text: str) -> str:

@@ -1,9 +1,9 @@
 """The version history of a key, back to the last compaction.
 
-Each read at a revision returns the mod revision, so the previous version is read just before that. Where the key did
-not exist, an exponential search finds an earlier generation and a binary search finds the deletion. That takes a few
-dozen small reads, whereas a watch from the oldest revision would make the servers scan their whole history. The
-search can miss a short-lived generation. So for a key that does not exist, a watch also replays the recent history.
+Each read returns the key's mod revision, so the previous version is found by reading one revision earlier. If the key
+did not exist then, an exponential search finds a revision at which it did, and a binary search finds its deletion. That
+takes a few dozen small reads, whereas a watch from the oldest revision would make the servers scan their whole history.
+The search can miss a key that existed only briefly, so a watch also replays the recent history.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ VERSIONS = 20
 
 REPLAYED_REVISIONS_MAX = 30_000
 REPLAY_SECONDS_MAX = 3.0
-"""Bounds of the replay. It needs the time limit behind ``etcd grpc-proxy``, which never reports its end."""
+"""The limits of the replay by a watch. ``etcd grpc-proxy`` reports no progress, so only the timeout ends it there."""
 
 PROBED_REVISIONS = 8
-"""The search reads each of this many revisions before its steps start to grow."""
+"""The backward search reads this many revisions one by one, before its steps start to grow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ async def readable_revision(client: Client, key: bytes, revision: int) -> int:
 
 
 async def _oldest_revision(client: Client, key: bytes, compacted: int) -> int:
-    """Find the revision of the last compaction. The error of a read does not name it."""
+    """Find the revision of the last compaction by binary search, because a read's error does not include it."""
     kept = await newest_revision(client, key)
     while kept - compacted > 1:
         middle = (compacted + kept) // 2
@@ -121,7 +121,7 @@ async def _last_deletion(client: Client, key: bytes, revision: int) -> int | Non
     """Return the revision that last deleted a key which is absent at ``revision``, or None if none is found.
 
     Raises:
-        CompactedError: None is found in the history that remains.
+        CompactedError: The search reached compacted history without finding a deletion.
     """
     oldest = revision - REPLAYED_REVISIONS_MAX
     try:
@@ -134,9 +134,9 @@ async def _last_deletion(client: Client, key: bytes, revision: int) -> int | Non
 
 
 async def _replayed_deletion(client: Client, key: bytes, first: int, last: int) -> int | None:
-    """Return the revision of the last event of a key in a part of the history, or None if a replay shows none."""
+    """Return the revision of a key's last event from ``first`` to ``last``, or None if a watch finds no event there."""
     try:
-        # Before etcd 3.5.13, a replay needs the permission to read all keys.
+        # Ignore a denial, because before etcd 3.5.13 the replay needs the permission to read all keys.
         with IfPermitted():
             async with (
                 asyncio.timeout(REPLAY_SECONDS_MAX),

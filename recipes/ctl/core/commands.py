@@ -160,7 +160,7 @@ class Command:
 
     def unknown(self, name: str) -> str:
         """Return the error message for an unknown subcommand."""
-        # Only this error needs the module, and each import delays the start of every command.
+        # The import is lazy, because only this error needs it and each import delays the start of every command.
         from difflib import get_close_matches
 
         text = f"unknown command {quote(name)} for {quote(self.path)}"

@@ -1,7 +1,7 @@
 """Decides what a command does if ``KVCTL_ENDPOINTS`` and ``ETCDCTL_ENDPOINTS`` name different clusters.
 
-kvctl cannot know which of the two was set for this command. So a command is refused unless it is listed here. A listed
-command prints a warning, and uses ``KVCTL_ENDPOINTS`` as the library does.
+kvctl cannot know which of the two was set for this command. So a command is refused unless it is in one of the sets
+below. A listed command prints a warning, and uses ``KVCTL_ENDPOINTS`` as the library does.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ SIDECARS = frozenset(
         *("cron run", "queue work", "topics consume", "lease keep-alive"),
     }
 )
-"""These run unattended, and must start in every environment in which a service does.
+"""These commands run unattended, so they must start in every environment in which a service can start.
 
-``once run`` is not among them, because its marker in the wrong cluster would suppress that cluster's own run.
+``once run`` is not among them, because it would record the operation as done in the wrong cluster, where it would then
+never run.
 """
 
 READERS = frozenset(
@@ -28,10 +29,10 @@ READERS = frozenset(
         *("config list", "config get", "config status", "config history", "config diff"),
     }
 )
-"""These only print. ``snapshot save`` is not among them, because a backup of the wrong cluster is noticed too late."""
+"""These commands only read. ``snapshot save`` is excluded, as a backup of the wrong cluster is noticed too late."""
 
 OFFLINE = frozenset({"snapshot restore", "version"})
-"""These connect to no cluster."""
+"""These commands do not connect to a cluster."""
 
 
 def may_choose(command_path: str) -> bool:

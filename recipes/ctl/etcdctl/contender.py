@@ -113,14 +113,16 @@ class Acquisition:
         else:
 
             async def limit_wait() -> None:
-                # The deadline applies only once the wait begins, so a free lock is acquired even after it.
+                # Set the deadline only when the wait begins, so that a free lock is acquired even if the deadline has
+                # passed.
                 limit.reschedule(deadline)
 
             try:
                 async with asyncio.timeout(None) as limit:
                     was_free = await contender.acquire(before_waiting=limit_wait)
             except TimeoutError:
-                # If the deadline has not expired, a request has timed out, and not the wait for the lock.
+                # If the deadline has not expired, the TimeoutError comes from a request and not from the wait for the
+                # lock, so pass it on.
                 if not limit.expired():
                     raise
                 await session.close()
@@ -149,8 +151,8 @@ class Acquisition:
         if not lost.is_set():
             return
         if not session.lost.is_set():
-            # Check whether the lease still exists. If it does not, the key was deleted with it, and the error below
-            # applies.
+            # Query the lease, so that the session notices if it has expired. In that case the key was deleted with the
+            # lease, and the error for a lost lease at the end of this method applies.
             with suppress(ClientError):
                 await session.client.lease_ttl(session)
                 raise CommandError(EXIT_ERROR, str(held.lost_error()))

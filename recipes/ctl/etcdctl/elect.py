@@ -76,7 +76,8 @@ def _proclamations(
     )
     response = client.call("KV/Range", oldest, rpc_pb2.RangeResponse, timeout)
     header, candidates = response.header, list(response.kvs)
-    # The oldest key may be ordinary data, or belong to a longer name. If so, search for the real candidates.
+    # The oldest key under the prefix may be ordinary data, or belong to an election with a longer name. If so, search
+    # for the real candidates.
     if candidates and not is_candidate(prefix, candidates[0].key, candidates[0].lease):
         search = LeaseSearch(prefix)
         while search.pending:

@@ -78,7 +78,8 @@ async def permitted_parts(client: Client, whole: KeyRange, error: ClientError) -
     """Return the parts of a range that the user may read, after reading all of it has failed with ``error``.
 
     Raises:
-        ClientError: That error, if it is not a denial, if the user may read no part, or if its roles are unknown.
+        ClientError: ``error`` itself, if it is not a denied permission, the user may read no part of the range, or the
+            user's roles are unknown.
     """
     if error.code != Code.PERMISSION_DENIED or (user := await own_user(client)) is None:
         raise error
@@ -113,7 +114,7 @@ def relative(client: Client, span: KeyRange) -> tuple[bytes, bytes]:
 
 
 def within(whole: KeyRange, spans: Iterable[KeyRange]) -> list[KeyRange]:
-    r"""Return the parts of ranges that lie within another.
+    r"""Return the parts of ``spans`` that lie within ``whole``.
 
     >>> within((b"b", b"e"), [(b"a", b"b"), (b"c", b"d"), (b"dd", b"\0")])
     [(b'c', b'd'), (b'dd', b'e')]

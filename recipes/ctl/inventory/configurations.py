@@ -62,7 +62,7 @@ def below(namespace: str, names: Sequence[str]) -> list[str]:
 
 
 async def locate(client: Client, keys: Sequence[str]) -> list[Configuration]:
-    """Return how each of these configurations is stored. If nothing records that, the stored keys decide."""
+    """Return whether each configuration is a document or a tree. If that is not recorded, infer it from its keys."""
 
     async def read(key: str) -> Configuration:
         if (form := await recorded_form(client, key)) is not None:

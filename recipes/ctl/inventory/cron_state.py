@@ -1,8 +1,9 @@
-"""Whether a cron job has a worker, when it runs next, and for how long its absence is worth an alert. No I/O.
+"""Decides whether a cron job has a worker, when it runs next, and how long a missing worker raises an alert. No I/O.
 
-Listings, alerts and metrics all decide here. By its own keys, a job that was removed from the code looks like one whose
-workers have died; only the service's other workers tell them apart (:mod:`recipes.ctl.inventory.roster`). So both
-alert once a run is overdue, but only for :data:`ALERT_SECONDS`.
+Listings, alerts and metrics all use this module. The keys of a job that was removed from the code look like those of a
+job whose workers have died. Only the service's other workers can show the difference
+(:mod:`recipes.ctl.inventory.roster`). So both cases raise an alert once a run is overdue, but only for
+:data:`ALERT_SECONDS`.
 """
 
 from __future__ import annotations
@@ -49,8 +50,8 @@ def job_state(
     """Return the state of a job.
 
     Args:
-        declarations: The stored declarations, by the name of their list.
-        worker_lists: The lists that have a worker. A list may have no declaration.
+        declarations: The job's stored declarations, by the name of the worker list that each belongs to.
+        worker_lists: The names of the worker lists that have a live worker. A list may have no declaration.
         last_time: The latest scheduled time that has a record, in Unix seconds.
         now: The current Unix time.
     """
@@ -68,7 +69,7 @@ def job_state(
         next_time = times.next(from_timestamp(now))
         expected = times.next(from_timestamp(max(declaration.since, last_time or 0))).timestamp()
     except (ValueError, OverflowError, OSError):
-        # The times cannot be computed if the zone has no name, or if this machine does not know it.
+        # The times cannot be computed if the job's time zone has no name, or if this machine does not know that zone.
         return JobState(ACTIVE if worker_lists or name == ITERATORS else NO_WORKER, declaration)
     is_overdue = expected + declaration.late < now
     # A process that iterates over the job is not listed as a worker, so assume that one is alive unless a run is

@@ -71,7 +71,7 @@ def group_state(
     def age(revision: int) -> float:
         return max(0.0, now - written.get(revision, now))
 
-    # Consider only the shards with old messages, so that healthy members do not hide a member that hangs.
+    # Look only at the shards with old messages, so that the healthy members' shards do not hide a member that hangs.
     behind = [shard for shard in shards if age(shard.lag.oldest) >= STALLED_SECONDS]
     due = [shard for shard in behind if now - shard.retry_at >= STALLED_SECONDS]
     if is_paused:

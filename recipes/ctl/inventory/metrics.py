@@ -68,7 +68,7 @@ GAUGES = {
 """Help texts by metric name, without the ``recipes_`` prefix."""
 
 ITEM_STATES = {"waiting": "queued", "later": "delayed", "in_work": "running", "failed": "dead"}
-"""The state of a job, by the value of the metric's label."""
+"""Maps each value of the metric's state label to the job state that it stands for."""
 
 _Samples = Iterator[tuple[str, dict[str, str], float]]
 
@@ -186,8 +186,8 @@ def _cron_jobs(catalog: Catalog, now: float) -> _Samples:
         yield "timetable_last_run_failed", labels, alerts.is_in_use and statistics.last_run_failed(job)
         if taken := [run.due for run in statistics.outcomes(job) if run.state != MISSED]:
             yield "timetable_last_run_timestamp_seconds", labels, taken[-1]
-        # An alerting rule compares this gap with the age of the last run, so export it only for a job that should
-        # alert.
+        # Export the gap only for a job that should raise alerts, because an alerting rule compares it with the age of
+        # the last run.
         may_alert = alerts.is_in_use or alerts.overdue_seconds > 0
         if may_alert and (gap := statistics.longest_gap(job)):
             yield "timetable_longest_gap_seconds", labels, gap

@@ -105,15 +105,15 @@ def permissions(recipe: str, name: str, *, namespace: str | bytes = "") -> tuple
     granted: dict[tuple[bytes, bytes], Access] = {}
     for access, pattern in RECIPES[recipe]:
         before, after = pattern.split("{}")
-        # Skip a pattern that ends in "@" if the name is a prefix. The "@" would be dropped, and the range would then
-        # cover the keys of another recipe, such as a partitioner.
+        # Skip a pattern that ends in "@" if the name is a prefix. The "@" cannot follow a prefix, and without it the
+        # range would cover the keys of another recipe, such as a partitioner.
         if is_prefix and after == "@":
             continue
         key = to_bytes(namespace) + to_bytes(before + name + ("" if is_prefix else after))
         # Look at the end of the pattern and not of the key, because the name itself may end in "@".
         end = prefix_end(key) if is_prefix or after.endswith(("/", "@")) else b""
-        # With a prefix as the name, several patterns give the same range. Read-only access then wins, because write
-        # access would cover the read-only keys too.
+        # If the name is a prefix, several patterns can give the same range. Keep read-only access then, because write
+        # access to the range would include keys that must stay read-only.
         if granted.get((key, end)) != READ:
             granted[key, end] = access
     return tuple(Permission(access, key, end) for (key, end), access in granted.items())

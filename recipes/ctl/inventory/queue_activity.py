@@ -1,7 +1,8 @@
-"""The states of queues, from the store or from a catalog. :mod:`recipes.ctl.inventory.queue_state` decides them.
+"""Collects the observations from which :mod:`recipes.ctl.inventory.queue_state` decides the states of queues.
 
-Two facts leave no key: that a consumer is between two jobs, and that a job has succeeded. A catalog has seen the
-events. A reader of the store watches briefly for them, and only where a queue would otherwise be reported.
+They come from the store or from a catalog. No key shows that a consumer is between two jobs, or that a job has
+succeeded; only watch events do. A catalog has already seen those events. When reading from the store, this module
+watches briefly for them, but only for a queue that would otherwise be reported as a problem.
 """
 
 from __future__ import annotations
@@ -76,9 +77,9 @@ def _observation(queue: Resource, now: float) -> Observation:
     had_consumer = now - queue.consumer_seen_at < BETWEEN_ITEMS_SECONDS
     return Observation(
         queue.backlog,
-        # Judge a stale backlog as of the time that it was read, because its oldest job may have started since.
+        # Judge an outdated backlog as of the time that it was read, because its oldest job may have started since.
         at=queue.backlog.read_at if queue.is_stale else now,
-        # An inbox always counts as having a consumer, because it is meant to wait for its worker.
+        # A worker's inbox always counts as having a consumer, because its jobs are meant to wait for that one worker.
         has_consumer=has_keys or had_consumer or queue.is_inbox,
         has_recovered=queue.finished_revision > queue.backlog.retries.since,
     )

@@ -1,4 +1,4 @@
-"""Whether a queue is moving, and if not, why. ``kvctl``, the console, its alerts and the metrics all decide here.
+"""Decides whether a queue is making progress, and if not, why. ``kvctl``, the console and the metrics all use this.
 
 No I/O: :mod:`recipes.ctl.inventory.queue_activity` supplies the observations, from the store or from a catalog.
 """

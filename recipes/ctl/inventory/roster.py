@@ -80,7 +80,7 @@ class Roster:
                     owner = Absence(service_in(key), handler.pool)
                     if key in in_use:
                         return owner
-        # A handler's default name is SERVICE.FUNCTION, so the name may reveal its service.
+        # If no worker lists the handler, guess its service from its name, which is SERVICE.FUNCTION by default.
         named = [service for service in map(service_in, self._lists) if name.startswith(f"{service}.")]
         service = owner.service or max(named, key=len, default="")
         are_complete = [self._declared[key][1] for key in in_use if service_in(key) == service]

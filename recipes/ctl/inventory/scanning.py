@@ -124,6 +124,6 @@ async def sample_roles(client: Client, kind: RecipeKind) -> set[KeyRole]:
 
 def _folder_of(batch: Sequence[kv_pb2.KeyValue]) -> bytes:
     """Return the deepest folder that contains all keys of a batch, or else their common prefix."""
-    # Keys are not paths, so a prefix that is compared byte by byte is intended.
+    # The linter warns that `commonprefix` compares characters and not path segments, but that is intended for keys.
     shared = commonprefix([batch[0].key, batch[-1].key]) or b""  # noqa: RUF071
     return shared[: shared.rfind(b"/") + 1] or shared.rstrip(b"0123456789") or shared

@@ -71,7 +71,7 @@ class SecretMask:
     async def _read_markers(self, client: Client, owner: str, revision: int) -> None:
         for mark in (HISTORY, STAGED, SCHEMA):
             span = resolve(client.namespace, owner + mark, prefix=mark == HISTORY)
-            # The user's role may cover only some of the auxiliary keys.
+            # Skip a denied read, because the user's role may cover only some of the configuration's auxiliary keys.
             listed = await if_permitted(list_range(client.rpc, *span, revision=revision), None)
             if listed is None:
                 continue
@@ -79,7 +79,7 @@ class SecretMask:
             self.learn(KeyValue(key=key[len(client.namespace) :], value=one.value) for key, one in found.items())
 
     def owners(self, key: bytes) -> list[str]:
-        """Return the configurations that were found at a key or at a folder above it, the nearest first."""
+        """Return the keys of the known configurations that ``key`` may be part of, starting with the nearest."""
         return [owner for owner in _possible_owners(to_text(key)) if owner in self._redactors]
 
     def redactor(self, key: str) -> Redactor:
@@ -131,7 +131,8 @@ class SecretMask:
             for name, text in kept.items():
                 key = f"{owner}/{name}" if name else owner
                 kept[name] = to_text(self.render(to_bytes(key), to_bytes(str(text))))
-        # Hide the reason, because it may quote a secret, and the rejected document is not available here to check that.
+        # Hide the rejection's reason, because it may quote a secret, and the rejected document is not available here to
+        # check that.
         if "reason" in record:
             record["reason"] = "(see kvctl config history)"
         return to_bytes(json.dumps(record, indent=2, ensure_ascii=False))

@@ -105,8 +105,9 @@ def overdue_revision(
         written = revision - report.restore_revision
         kept = written - written // 10
     elif 0 < raft_index < revision:
-        # The revision exceeds the Raft index, so the store was restored, at an unknown revision. The Raft log began
-        # then, but only some of its entries wrote a revision.
+        # The revision exceeds the Raft index, so the store was restored from a backup, at an unknown revision. The Raft
+        # log began at the restore, so its index is an upper bound on the revisions written since. Assume half of that,
+        # because not every entry writes a revision.
         written = raft_index
         kept = written // 2
     else:

@@ -48,7 +48,8 @@ def last_call(record: ScheduleRecord | None) -> tuple[str, str]:
     if record is None:
         return "", ""
     scheduled = "" if record.last_time is None else time_text(record.last_time)
-    # Only the time of a manual call has a fraction. Without the "Z", it sorts after the start of its second.
+    # The times are compared as text, and only the manual one has fractional seconds. Remove the "Z", so that a manual
+    # call sorts after a scheduled call in the same second.
     if record.manual_time > scheduled.removesuffix("Z"):
         return record.manual_time, record.manual_job
     return scheduled, record.last_job

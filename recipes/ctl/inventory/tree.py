@@ -130,7 +130,7 @@ async def _read(client: Client, below: bytes, place: bytes, limit: int) -> Level
         )
         try:
             while (part := await stream.recv()) is not None:
-                # This says whether the latest key is inside a folder that is already listed.
+                # `is_inside` is True while the latest key belongs to a folder that is already listed.
                 is_inside = False
                 for kv in part.range_response.kvs:
                     key = kv.key[len(namespace) :]

@@ -104,7 +104,7 @@ async def _enqueue(client: Client, task: str, name: str) -> Triggered:
     try:
         await _record_call(store, name, manual_time_text(now), job_id)
     except (ClientError, ValueError):
-        # The call is enqueued. An error would invite the operator to run it a second time.
+        # Do not raise: the call is already enqueued, and an error would make the operator trigger it a second time.
         message += ", although the schedule will not list this call"
     return Triggered(time_text(now), "queued", message, job_id=job_id)
 

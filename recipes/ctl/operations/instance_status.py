@@ -55,7 +55,8 @@ async def set_status(client: Client, service: str, instance_id: str, status: Sta
 async def _delete_request(client: Client, service: str, instance_id: str) -> bool:
     """Delete an operator's request, and return whether there was one."""
     key = requested_status_key(service, instance_id)
-    # The user's role may cover only the instance records. In that case, the instance deletes this key itself.
+    # Ignore a denial, because the user's role may cover only the instance records. In that case, the instance deletes
+    # this key itself.
     existed = await if_permitted(client.get(key), None) is not None
     await if_permitted(client.delete(key), None)
     return existed

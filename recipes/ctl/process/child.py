@@ -76,7 +76,8 @@ class ProgramExit(NamedTuple):
     def propagate(self) -> None:
         """Propagate the program's exit status to the command. Returns only on success."""
         if self.status == -signal.SIGINT:
-            # kvctl then re-raises SIGINT, so that a calling script stops too.
+            # The program died of SIGINT. Raise KeyboardInterrupt, which makes kvctl die of SIGINT too, so that a
+            # calling script stops.
             raise KeyboardInterrupt
         if self.status:
             raise CommandError(self.code, None)

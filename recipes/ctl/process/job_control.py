@@ -75,8 +75,8 @@ class JobControl:
         elif number in self._stop_signals:
             self._on_stop(number)
         else:
-            # Forward terminal signals to the whole process group, and the others only to the program. To a server they
-            # mean "reload", but they would kill its workers.
+            # Forward SIGQUIT and SIGWINCH to the whole process group, as a terminal does. Forward the other signals
+            # only to the program: a server takes them as "reload", but they would kill its workers.
             passed = self._forward(number, number in (signal.SIGQUIT, signal.SIGWINCH))
             if not passed and number in (signal.SIGHUP, signal.SIGQUIT):
                 self._on_stop(number)
@@ -122,8 +122,8 @@ class JobControl:
         handler = signal.signal(number, signal.SIG_DFL)
         os.kill(target, number)
         signal.signal(number, handler)
-        # Return the terminal only if the program's suspension has already been reported. Otherwise that report is still
-        # pending, and would look like another Ctrl-Z.
+        # Give the terminal back to the program only if this suspension began with the program's (`target` is 0).
+        # Otherwise the notification that the program has stopped is still pending, and would look like another Ctrl-Z.
         if target == 0:
             self._to_foreground(self._foreground_group)
         self._forward(signal.SIGCONT, True)

@@ -65,7 +65,7 @@ class WatchdogLink:
                 ],
                 # A separate process group protects the watchdog from signals that are sent to kvctl's job.
                 setpgroup=0,
-                # Blocking signals protects it from those that are sent to all processes.
+                # Blocking all signals protects the watchdog from those that are sent to every process.
                 setsigmask=signal.valid_signals() - {signal.SIGCHLD},
             )
         except OSError:

@@ -235,7 +235,8 @@ class ProgramSupervisor:
                 child.stopped = True
                 child.send_signal(number, to_group=True)
                 continue
-            # SIGQUIT is the stop signal of some container images, so stop the program with the signal that it expects.
+            # Some container images use SIGQUIT as their stop signal. If kvctl gets it, stop the program with SIGQUIT
+            # too.
             if number == SIGQUIT:
                 child.stop_signal = SIGQUIT
             if not self._drains or self.stopping.is_set():

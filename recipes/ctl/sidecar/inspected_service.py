@@ -26,8 +26,8 @@ def inspected_service(invocation: Invocation, module: str, name: str) -> Iterato
                 error.add_note(f"Before this error, the start of a service would have failed: {cause}")
             raise
         inspection.stop_services()
-        # Tornado's `serve` registers the service, but a module calls it only when run as a program. So treat its import
-        # as a registration.
+        # Tornado's `serve` registers the service for discovery, but it is not called when the module is only imported.
+        # So assume that a module that imports `serve` will register the service.
         if _imports_serve(module):
             service._runtime.uses.add(RecipeUse("service", service.name))
         yield service

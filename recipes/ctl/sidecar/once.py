@@ -58,8 +58,8 @@ class ProgramOnce:
                     ended = await programs.run(program, held=once.held, kill_after=kill_after)
                 except ProgramStartError as error:
                     failure = error
-                    # Record the operation as not begun, so that fixing a typo in the program's name does not require
-                    # --retry.
+                    # Record that the operation has not begun, so that a rerun after fixing a typo in the program's name
+                    # does not need --retry.
                     raise NotBegunError from error
                 if ended.status or ended.lost or ended.stopped or ended.cut_off:
                     raise NotDoneError(ended)

@@ -1,4 +1,4 @@
-"""Parts of the ``config`` commands in :mod:`recipes.ctl.admin.config`.
+"""Helpers for the ``config`` commands in :mod:`recipes.ctl.admin.config` that write a configuration.
 
 Start with ``changes.py``.
 """

@@ -21,7 +21,7 @@ NAMED_MAX = 20
 async def wait_until_applied(
     key: str, listing: ProcessList, seconds: float, *, allow_canary: bool
 ) -> tuple[list[ReaderStatus], list[str]]:
-    """Return the processes, and the lines of an error if any has not applied the version in time."""
+    """Poll until all processes have applied the version. Return their statuses, and error lines after a timeout."""
     deadline = now() + seconds
     interval = POLL_SECONDS_MIN
     while True:

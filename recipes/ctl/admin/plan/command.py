@@ -61,7 +61,8 @@ def _load(invocation: Invocation, target: str, inspection: ExitStack) -> BaseSer
     try:
         service = inspection.enter_context(inspected_service(invocation, module, name))
     except SystemExit as error:
-        # Do not exit with the module's exit code, which could be mistaken for the result of a plan.
+        # Report the module's SystemExit as a usage error, because its exit code could be mistaken for the result of the
+        # plan.
         raise bad_args(f"importing {module} raised {error!r}; name a module that only declares the service") from None
     try:
         for declaration in service._runtime.declarations:

@@ -61,7 +61,8 @@ async def read_deployed(plan: Plan, client: Client, service: str) -> Deployed:
         workers = await client.range(processes_prefix(service, digest_in(item.key)), prefix=True, count_only=True)
         if workers.count:
             in_use.append(item)
-    # Compare the declarations instead of counting the lists, because each pool of one release stores its own list.
+    # Check whether the stored handler lists differ. Several lists do not imply several releases, because each worker
+    # pool stores its own list.
     if not in_use and len({_declared_in(item) for item in lists}) > 1:
         plan.skip(_PREVIOUS, "no worker is running, so the plan assumes that the newest release was not rolled back")
     deployed: dict[HandlerId, list[Described]] = {}
@@ -85,7 +86,7 @@ def _declared_in(item: KeyValue) -> frozenset[tuple[HandlerId, Kinds | None]]:
 
 
 def kinds_of(subscription: Described) -> Kinds | None:
-    """Return the kinds that a subscription handles, or None if its stored record does not list them."""
+    """Return the message kinds that a subscription handles, or None if its stored record does not list them."""
     return Kinds.decode(str(subscription["kinds"]).encode()) if "kinds" in subscription else None
 
 
@@ -94,8 +95,8 @@ def compare_handlers(plan: Plan, declarations: Iterable[Declaration], deployed: 
     declared = {HandlerId.of(handler): handler for handler in (one.describe() for one in declarations)}
     removed = sorted(deployed.keys() - declared.keys())
     if all(one.kind == "broadcast" for one in declared):
-        # A release without workers stores no list of handlers, so these handlers may have been removed several releases
-        # ago.
+        # This release has no workers, and such releases store no list of handlers. The stored list may therefore be
+        # several releases old, so only mention its handlers.
         if removed:
             plan.skip(
                 _PREVIOUS, f"this release needs no worker, but the last workers ran {', '.join(map(str, removed))}"

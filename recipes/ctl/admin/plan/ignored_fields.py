@@ -60,7 +60,8 @@ class IgnoredFields:
             return parser.parse(variant) if self._parser_for(variant) is parser else None
 
         original = parse(payload)
-        # The comparison below cannot work if parsing is not deterministic, for example because of a default_factory.
+        # Give up if parsing the same payload twice gives different results, for example because of a default_factory.
+        # The comparison below would not work then.
         if parse(payload) != original:
             self.is_complete = False
             return

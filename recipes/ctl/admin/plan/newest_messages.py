@@ -35,8 +35,8 @@ async def check_newest(
     subject = str(HandlerId.of(described))
     before = [one.get("models") for one in deployed.get(HandlerId.of(described), ())]
     may_be_changed = described.get("models") not in before
-    # Decide whether the deployed model is known. Older records name no model. A broadcast subscription is recorded only
-    # by workers, so one without a record is not necessarily new.
+    # The models can be compared only if the deployed one is known. Records of older releases name no model. Also, only
+    # workers record a broadcast subscription, so one that has no record may still be deployed.
     is_comparable = bool(deployed) and None not in before if isinstance(subscription, Subscription) else any(before)
     is_changed = is_comparable and may_be_changed
 

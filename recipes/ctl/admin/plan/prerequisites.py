@@ -46,7 +46,7 @@ async def check_config(plan: Plan, client: Client, config: HotConfig[Any]) -> Se
         elif refusal.version:
             cause = f"version {refusal.version} is invalid"
             remedy = "Make the model accept it, or pipe a document that suits both releases into:"
-            # Skip validation, because the stored schema belongs to the old model and does not know the new fields.
+            # Advise --unchecked, because the stored schema belongs to the old model and would reject the new fields.
             flags.append("--unchecked")
         else:
             kind = "config_missing"
@@ -85,21 +85,22 @@ async def check_permissions(
     role = roles[0] if len(roles) == 1 else "ROLE"
     remedy = "Run this as root:" if len(roles) == 1 else "Run this as root, with a role of the user in place of ROLE:"
     command = kvctl_command("role grant-service", role, target, namespace="")
-    # An older role may not read the runs of cron jobs that the service no longer has. That must not stop a deploy.
+    # A role that was created earlier may lack read access to the runs of cron jobs that the service no longer declares.
+    # That must not stop a deploy.
     essential = [grant for grant in missing if not grant.reasons[0].startswith("cron-history")]
     if not essential:
         reason = "this user may not read it, so rolling back the rename of a cron job may repeat a run"
         plan.skip("the history of the cron jobs", f"{reason}. {remedy} {command}")
         return
     if all(grant.permission.key.endswith(HISTORY.encode()) for grant in essential):
-        # An older role may lack only the grant for the settings' history. Its service still works, so this must not
-        # stop a deploy.
+        # A role that was created earlier may lack only read access to the settings' history. The service works without
+        # that access, so this must not stop a deploy.
         reason = "this user may not read it, so a process that rejects the settings may miss the last good version"
         plan.skip("the history of the settings", f"{reason}. {remedy} {command}")
         return
     if not client._core.config.user and not _has_role_of_service(user, granted, names, uses, client.namespace):
-        # This may be a deployment pipeline that has its own certificate just to connect. Its permissions say nothing
-        # about the service's role.
+        # The user may be a deployment pipeline with a certificate of its own. Skip the check then, because that user's
+        # permissions say nothing about the service's role.
         reason = f"user {user.name!r} has no role of this service; run the plan as the service's user, or grant one"
         plan.skip("the service's permissions", f"{reason}. {remedy} {command}")
         return
@@ -119,8 +120,8 @@ def _has_role_of_service(
     held = _as_messages(granted)
     if not any(_covers(held, permission) for permission in reporting):
         return False
-    # A pipeline that drains instances may write them too, through the `service` recipe or a wider prefix. So also
-    # require that the user or a role is named after the service, or has another grant that `grant-service` makes.
+    # A pipeline that drains instances may write those records too, through the `service` recipe or a wider prefix. So
+    # also require that the user or a role is named after the service, or has another grant that `grant-service` makes.
     managing = writes_for(RecipeUse("service", name) for name in names)
     distinctive = (reporting | writes_for(uses)) - managing
     return not distinctive.isdisjoint(granted) or not {user.name, *user.roles}.isdisjoint(names)

@@ -64,13 +64,14 @@ class SettingsCheck:
         return any([await if_permitted(read_workers(self._client, name), []) for name in self._names])
 
     async def _check_keys(self) -> None:
-        # Warn about an undeclared key only if some configuration has changed its keys. Otherwise that key may belong to
-        # a module that the plan did not import.
+        # Warn about a key that only the previous release reads, but only if one of the declared configurations has
+        # changed its keys. If none has, the key may belong to a module that the plan did not import.
         has_other_keys = not all(map(self._runs_with_same_keys, self._configs))
         declared_keys = {key for key, _ in self._declared}
         uncertain = []
         for key, models in self._models.items():
-            # Without a stored schema, the old layout is unknown, so only a change of the key can be detected.
+            # If a deployed process stored no schema, it is unknown whether it reads the key as a document or as a tree.
+            # The key is still declared, so assume that nothing has changed.
             if key in declared_keys and not all(models.deployed):
                 continue
             for layout in sorted({layout_in(schema) for schema in models.deployed or models.stopped}):

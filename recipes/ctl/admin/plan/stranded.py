@@ -122,7 +122,7 @@ async def _check_group(plan: Plan, client: Client, group: HandlerId, *, is_deplo
             "Or delete the group once its members have stopped, before its backlog fills the topic:"
         )
         command = kvctl_command("topics delete", keys.name, flags=["--group", group.group], namespace=client.namespace)
-        # A group without shards has never had a member, so this release removes no handler from it. A warning is
-        # enough.
+        # A group without shards has never had a member, so this release cannot have removed its handler. A warning is
+        # enough in that case.
         report = plan.add if layout.shards else plan.warn
         report(Finding("messages_stranded", str(group), effect, remedy, (command,), count))

@@ -61,8 +61,8 @@ async def check_worker_imports(plan: Plan, service: BaseService[Any], planned_mo
     for handler in (one for one in doubtful if _identity(one) not in imported):
         handler_id = HandlerId.of(handler.describe())
         source = handler.site.imported_module or planned_module
-        # The deployed workers run this handler although `include` does not reach it, so they may have a main module of
-        # their own.
+        # The worker's imports (`include`) do not reach this handler, yet the deployed workers run it. They may be
+        # started from another main module, so the result is uncertain.
         if handler_id in deployed and handler_id not in included:
             unknown.append(source)
             continue

@@ -102,7 +102,7 @@ async def show(ctx: RequestContext) -> Page:
 
 
 async def _history(store: ConfigStore, rows: int) -> list[ConfigVersion]:
-    """Return the newest entries, and further ones up to the version that was active before them."""
+    """Return the newest ``rows`` history entries, and older ones back to the version that was active before those."""
     limit = rows + 1
     while len(history := await store.history(limit=limit)) == limit and not any(one.in_force for one in history[rows:]):
         limit += VERSIONS
@@ -110,7 +110,7 @@ async def _history(store: ConfigStore, rows: int) -> list[ConfigVersion]:
 
 
 def _changes(history: Sequence[ConfigVersion]) -> dict[int, tuple[int, int]]:
-    """Return for each entry the version that its instances left, and the one that they got."""
+    """Map each history entry's version to the versions that the affected instances had before and after it."""
     changes = {}
     active = 0
     for entry in reversed(history):
@@ -163,7 +163,7 @@ def _follows_document(ctx: RequestContext, key: str) -> tuple[WatchTarget, ...]:
 
 
 async def store_of(ctx: RequestContext, warn: Callable[[str], None] = lambda _: None) -> InPlaceStore:
-    """Return the store of the configuration named in the URL. The URL's layout counts only if the record is unclear.
+    """Return the store of the configuration that the URL names. The URL's ``tree`` is used only if no layout is known.
 
     Raises:
         RequestError: The key is not a valid configuration key.
@@ -180,7 +180,7 @@ async def store_of(ctx: RequestContext, warn: Callable[[str], None] = lambda _: 
 
 
 async def snapshot_of(ctx: RequestContext) -> InPlaceStore:
-    """Return a store whose reads agree with each other, and whose next write fails if what they gave has changed."""
+    """Return a store that reads from one snapshot. Its next write fails if the configuration has changed since."""
     store = await store_of(ctx)
     await store.snapshot()
     return store

@@ -22,8 +22,8 @@ TRIGGER_SECONDS = 10.0
 async def show(ctx: RequestContext) -> Page:
     """Show all jobs, or the runs of one with the output or the traceback of the chosen or latest run."""
     name = ctx.query.text("job")
-    # The workers' keys are polled and not watched, because the start of many workers would render the page once for
-    # each.
+    # Do not watch the workers' keys, because every worker that starts would cause a render. The periodic refresh picks
+    # them up.
     follows = tuple(ctx.below(root) for root in (RUNS, OPEN_RUNS, RUN_CLAIMS, SCHEDULES, STORED_SCHEDULES))
     if not name:
         task = ctx.query.text("task")

@@ -48,7 +48,7 @@ async def with_previews(jobs: Sequence[ListedJob]) -> list[tuple[ListedJob, str]
 
 
 def _can_exist(job_id: str) -> bool:
-    """Return whether a job could have this id. A search for any other id finds nothing, which is no error."""
+    """Return whether the id is valid for a job. Searching for an invalid id finds nothing, and is not an error."""
     return "/" not in job_id
 
 
@@ -94,7 +94,8 @@ async def _show_jobs(ctx: RequestContext, queue: str) -> Page:
 
 async def _show_job(ctx: RequestContext, queue: str, job_id: str) -> Page:
     job = await read_job(ctx.recipes, queue, job_id) if _can_exist(job_id) else None
-    # The id may have been pasted with spaces around it. Strip them only now, because an id may contain such spaces.
+    # The id may have been pasted with spaces around it. Strip them only after the exact id was not found, because a
+    # real id may begin or end with a space.
     if job is None and job_id.strip() not in ("", job_id):
         return await _show_job(ctx, queue, job_id.strip())
     details = {

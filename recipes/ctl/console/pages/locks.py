@@ -73,13 +73,14 @@ def _find(catalog: Catalog, namespace: str) -> dict[str, list[bytes]]:
 
 
 async def _remove_waiter(client: Client, name: str, key: bytes, token: int) -> tuple[str, bool]:
-    """Remove a contender unless it holds the lock by now. Return the outcome in words, and whether it stays."""
+    """Remove a waiter unless it has acquired the lock. Return a message, and whether it was left in place."""
     while True:
         found = await queues(client, f"{name}/")
         holders = [one for state in await lock_states(client, found) for one in state.holders]
         if any((to_bytes(one.key), one.token) == (key, token) for one in holders):
             return "The waiter has acquired the lock meanwhile, so it was not removed.", True
-        # The waiter cannot acquire the lock while those ahead of it remain, so delete its key only on that condition.
+        # Delete the waiter's key only if the contenders ahead of it still exist, which proves that it has not acquired
+        # the lock.
         ahead = sorted((one.token, one.key) for queue in found for one in queue.contenders if one.token < token)
         stay = [CreateRevision(other) == created for created, other in ahead[-GETS_MAX:]]
         result = await client.txn(when=[CreateRevision(key) == token, *stay], then=[Delete(key)], otherwise=[Get(key)])

@@ -17,7 +17,7 @@ EVERY_SECONDS = 0.75
 """The refresh interval. It can be short because the data is in memory."""
 
 PATIENCE_SECONDS = 0.25
-"""How long the page waits for the applications' keys while the cluster may have no leader."""
+"""How long the page waits for the read of the applications' keys once the cluster may have lost its leader."""
 
 ALERTS_MAX = 50
 """The maximum number of alerts shown, most severe first."""
@@ -46,8 +46,8 @@ async def _read(ctx: RequestContext, *, with_keys: bool) -> Page:
         if live is not None:
             live.check()
     except RecipeError as error:
-        # Some servers report their status without a login, so only the catalog may reveal that a sign-in is required.
-        # The alerts describe its other errors.
+        # Some servers report their status without a login, so the catalog's error may be the only sign that the user
+        # must sign in. Other errors of the catalog are shown as alerts.
         if requires_sign_in(error):
             raise
     found = await list_alerts(ctx.kv, monitor, live, ctx.namespace)

@@ -14,7 +14,7 @@ from recipes.jobs.queue.store import QueueStore
 
 
 async def change(ctx: RequestContext) -> Page | Done:
-    """Pause or resume a queue. Either is undone by the other, so only an unknown queue needs a confirmation."""
+    """Pause or resume a queue. Both are easy to undo, so only an unknown queue needs a confirmation."""
     try:
         name = plain_name("queue", ctx.query.text("queue"))
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""The page that restores one version of a key. It follows the plan of ``kvctl undelete``, also for the key's lease."""
+"""The page that restores one version of a key. It uses the rules of ``kvctl undelete``, including those for leases."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def change(ctx: RequestContext) -> Page | Done:
 
 
 async def _plan(ctx: RequestContext) -> tuple[RestoreStep | None, int]:
-    """Return the step of the restore, or None if the key has that value, and the revision at which it was read."""
+    """Return the restore step (None if the key already has the old value), and the revision of the old value's read."""
     key, wanted = ctx.query.raw("key"), ctx.query.number("revision")
     if not key or not wanted:
         raise RequestError("Choose a version in the history of a key.")

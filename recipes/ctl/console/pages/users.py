@@ -88,7 +88,7 @@ async def show(ctx: RequestContext) -> Page:
 
 async def _roles(ctx: RequestContext, names: Sequence[str]) -> list[Role]:
     async def read(name: str) -> Role:
-        # The role root needs no permissions, and a user can have it although it was never created.
+        # Do not query the role "root": it needs no permissions, and a user can have it although it was never created.
         return Role(name, () if name == ROOT else await ctx.kv.auth.permissions(name))
 
     return await asyncio.gather(*map(read, names))
@@ -129,8 +129,8 @@ def _needed(ctx: RequestContext, field: str, what: str) -> str:
 async def _add_user(ctx: RequestContext) -> Page | Done:
     name = _needed(ctx, "user", "a user name").strip(" ")
     password = ctx.form.text("password") or None
-    # Check this now. It cannot be checked when authentication is enabled, because the cluster does not reveal whether a
-    # user has a password.
+    # Require root's password now. That cannot be checked later, when authentication is enabled, because the cluster
+    # does not reveal whether a user has a password.
     if name == ROOT and password is None and certificate_user(ctx.kv) != ROOT:
         raise RequestError(
             "Enter a password for root. Without one, nobody could sign in as root once authentication is enabled. "

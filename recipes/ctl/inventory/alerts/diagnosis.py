@@ -95,7 +95,8 @@ async def _date_messages(root: Client, catalog: Catalog) -> None:
 async def _find_consumers(root: Client, catalog: Catalog) -> None:
     async def find(queue: Resource) -> None:
         if await if_permitted(is_being_claimed(_client_of(root, queue), queue.name), False):
-            # Infinity makes the consumer count as recently seen, however long the remaining reads take.
+            # Setting the time to infinity makes the consumer count as recently seen, however long the remaining reads
+            # take.
             queue.consumer_seen_at = math.inf
 
     states = states_in(catalog, time.time())

@@ -53,7 +53,8 @@ def is_routine(lost: Sequence[KeyValue], *, by_recipe: bool) -> bool:
     """
     if len(lost) == 1 and (role := role_of(to_text(lost[0].key))) is not None and role.part == PAUSED:
         return True
-    # A configuration reader's record is removed whenever its process stops or applies a change.
+    # Deletions of configuration readers' records are routine, because a process removes its record whenever it stops or
+    # applies a change.
     if lost and all(READERS.encode() in item.key for item in lost):
         return True
     leased = {item.key for item in lost if item.lease}
