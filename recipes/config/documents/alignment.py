@@ -2,7 +2,7 @@
 
 ``difflib`` takes cubic time on repetitive input, such as a list of similar settings. This is a patience diff instead:
 items that occur once on each side are matched first, and only the short stretches between them go to ``difflib``.
-The long ones get a search whose cost is limited.
+Longer stretches use Myers' algorithm, with a limit on its cost.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from operator import itemgetter
 from typing import NamedTuple
 
 SEARCHED_ITEMS_MAX = 40
-"""The longest stretch that goes to ``difflib``."""
+"""The longest stretch between two matches that is passed to ``difflib``."""
 
 EDITS_MAX = 300
-"""The search in a longer stretch ends at this many edits. Only items at the same position are then matched."""
+"""Myers' algorithm gives up on a stretch after this many edits. Only items at the same position are then matched."""
 
 STEPS_PER_ITEM = 20
-"""The search also ends after this many steps per item, so that the cost of a diff is linear in its input."""
+"""Myers' algorithm also gives up after this many steps per item, so that the cost of a diff stays linear."""
 
 CONTEXT_LINES = 3
 """How many unchanged lines a hunk has before and after each change."""
@@ -33,7 +33,7 @@ class Hunk(NamedTuple):
     Attributes:
         old: The indexes of the hunk's lines in the old text.
         new: The indexes of its lines in the new text.
-        changes: Its part of :func:`differences`.
+        changes: The results of :func:`differences` that belong to this hunk.
     """
 
     old: range
@@ -42,7 +42,7 @@ class Hunk(NamedTuple):
 
 
 class _Run(NamedTuple):
-    """Consecutive matches, which may be none, and the run before them. The ends are exclusive indexes."""
+    """A run of zero or more matching items, linked to the previous run. The ends are exclusive indexes."""
 
     old_end: int
     new_end: int
@@ -51,7 +51,7 @@ class _Run(NamedTuple):
 
 
 def differences(old: Sequence[Hashable], new: Sequence[Hashable]) -> Iterator[tuple[range, range]]:
-    """Yield the indexes of each stretch of ``old`` that was replaced, and of its replacement. One may be empty.
+    """Yield the index range of each replaced part of ``old``, and that of its replacement. Either may be empty.
 
     >>> list(differences("abcde", "aXcdef"))
     [(range(1, 2), range(1, 2)), (range(5, 5), range(5, 6))]
@@ -64,7 +64,7 @@ def differences(old: Sequence[Hashable], new: Sequence[Hashable]) -> Iterator[tu
 
 
 def hunks(old: Sequence[str], new: Sequence[str]) -> Iterator[Hunk]:
-    """Yield the differences of two lists of lines, in groups that share their context."""
+    """Yield the differences between two lists of lines, grouping those whose context lines would overlap."""
     groups: list[list[tuple[range, range]]] = []
     previous_end = 0
     for gone, come in differences(old, new):
@@ -104,13 +104,13 @@ def unified_diff(old: Sequence[str], new: Sequence[str], old_name: str, new_name
 
 
 def _line_numbers(indexes: range) -> str:
-    """Return a range as a hunk's header has it. An empty range is named by the line before it."""
+    """Format a range of lines for a hunk's header. An empty range gets the number of the line before it."""
     first = indexes.start + 1 if indexes else indexes.start
     return str(first) if len(indexes) == 1 else f"{first},{len(indexes)}"
 
 
 def common_ends(old: Sequence[Hashable], new: Sequence[Hashable]) -> tuple[int, int]:
-    """Return how many items two sequences share at their start, and how many of the others at their end.
+    """Return the lengths of two sequences' common prefix and common suffix. The two do not overlap.
 
     >>> common_ends("abXc", "abc")
     (2, 1)
@@ -132,7 +132,7 @@ def _matches(old: Sequence[Hashable], new: Sequence[Hashable]) -> Iterator[tuple
 
 
 def _unique_matches(old: Sequence[Hashable], new: Sequence[Hashable]) -> list[tuple[int, int]]:
-    """Return the longest series of items that occur once on each side, and in the same order."""
+    """Return the index pairs of the longest common subsequence of the items that occur once on each side."""
     old_counts, new_counts = Counter(old), Counter(new)
     places = {item: index for index, item in enumerate(old) if old_counts[item] == new_counts[item] == 1}
     # This finds the longest increasing subsequence. `ends[n]` is the lowest old index at which a series of n + 1 items
@@ -170,7 +170,7 @@ def _matches_by_position(old: Sequence[Hashable], new: Sequence[Hashable]) -> li
 
 
 def _most_matches(old: Sequence[Hashable], new: Sequence[Hashable]) -> list[tuple[int, int]]:
-    """Return as many matches as possible, or none if the search is too expensive."""
+    """Return the index pairs of a longest common subsequence, or none if the search is too expensive."""
     # An item that only one side has cannot match, and would only use up the search's steps.
     shared = set(old) & set(new)
     old_places = [index for index, item in enumerate(old) if item in shared]
@@ -187,7 +187,8 @@ def _most_matches(old: Sequence[Hashable], new: Sequence[Hashable]) -> list[tupl
 def _last_run(old: Sequence[Hashable], new: Sequence[Hashable]) -> _Run | None:
     """Find the fewest deletions and insertions with Myers' algorithm. Return None if the search reaches a limit."""
     steps_left = STEPS_PER_ITEM * (len(old) + len(new))
-    # Each round allows one more edit. It keeps the run that gets furthest for each number of deletions among them.
+    # Round n tries all paths with n edits. For each possible number of deletions among those edits, it keeps only the
+    # run that gets furthest.
     starts: list[tuple[int, int, _Run | None]] = [(0, 0, None)]
     for _ in range(EDITS_MAX + 1):
         runs = []

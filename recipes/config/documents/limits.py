@@ -8,12 +8,13 @@ from typing import Any
 import yaml
 
 DEPTH_MAX = 200
-"""The levels of nesting in a document. pydantic reads no deeper JSON."""
+"""The maximum nesting depth of a document. pydantic cannot read JSON that is nested more deeply."""
 
 TOO_DEEP = f"it is nested more than {DEPTH_MAX} levels deep"
 
-# With its aliases expanded, a YAML document may have VALUES_BASE values, and VALUES_PER_CHARACTER more for each of its
-# own characters. VALUES_MAX keeps a large document, which may be mere padding, within the memory of a small service.
+# With its aliases expanded, a YAML document may have VALUES_BASE values, plus VALUES_PER_CHARACTER for each character
+# of its text. VALUES_MAX caps the total, so that padding a document cannot make it exhaust the memory of a small
+# service.
 VALUES_BASE = 25_000
 VALUES_PER_CHARACTER = 10
 VALUES_MAX = 1_000_000
@@ -43,13 +44,13 @@ def check_depth(parsed: object) -> None:
 
 
 def check_toml_keys(text: str) -> None:
-    """Raise ValueError for a dotted key that is too deep. The parser's cost grows with the square of its parts."""
+    """Raise ValueError for a dotted TOML key with too many parts, because parsing it takes quadratic time."""
     if _DEEP_TOML_KEY.search(f"\n{text}"):
         raise ValueError(TOO_DEEP)
 
 
 def check_aliases(root: yaml.Node, characters: int) -> None:
-    """Raise ValueError if the aliases of a YAML document expand too far. A few nested ones can stand for gigabytes."""
+    """Raise ValueError if YAML aliases expand to too many values. A few nested aliases can expand to gigabytes."""
     allowed = min(VALUES_BASE + VALUES_PER_CHARACTER * characters, VALUES_MAX)
     if _count_values(root, {}) > allowed:
         raise ValueError(f"its aliases expand to more than {allowed:,} values: repeat less, or split the document")

@@ -15,7 +15,7 @@ from pydantic.fields import FieldInfo
 T = TypeVar("T")
 
 SCALARS = frozenset((str, int, float, bool, type(None)))
-"""The types of most values, which have no parts."""
+"""The scalar types, which contain no further values. Most values have one of them."""
 
 
 def is_settings(kind: type) -> bool:
@@ -68,7 +68,7 @@ def _declared(name: str, info: FieldInfo) -> DeclaredField:
     alias = info.validation_alias
     choices = alias.choices if isinstance(alias, pydantic.AliasChoices) else [alias]
     key = next((choice for choice in choices if isinstance(choice, str)), name)
-    # This attribute exists only since pydantic 2.10.
+    # Use `getattr`, because this attribute exists only since pydantic 2.10.
     is_derived = getattr(info, "default_factory_takes_validated_data", False)
     factory = cast("Callable[[], object] | None", None if is_derived else info.default_factory)
     return DeclaredField(key, info.is_required(), factory, info.repr and not info.exclude)
@@ -130,6 +130,6 @@ def is_volatile(field: DeclaredField) -> bool:
     try:
         return field.factory is not None and bool(field.factory() != field.factory())
     except Exception:
-        # A factory can fail, for example for a missing environment variable. The application has then passed a value
-        # itself.
+        # A factory can fail, for example because an environment variable is missing. The field's value cannot have come
+        # from the factory then.
         return False

@@ -166,7 +166,8 @@ def parse_value(text: str, rules: list[Schema], stored: Json) -> Json:
         parsed = cast(Json, json.loads(text, parse_constant=str, parse_float=str if holds_text else float))
     except ValueError:
         return text
-    # Keep the text if the field accepts text and a float would change its digits, as for a Decimal or an ID.
+    # If the field accepts a string, keep the text when converting it to a float would change its digits, as with a
+    # Decimal or an ID.
     takes_text = any(one.get("type") == "string" and not {"enum", "const", "format"} & one.keys() for one in rules)
     return text if takes_text and isinstance(parsed, float) and json.dumps(parsed) != text else parsed
 

@@ -26,7 +26,7 @@ DEPTH_MAX = 50
 
 _COMPARED_NAMES_MAX = 64
 _NEIGHBOURS = 3
-"""A larger group compares an unknown name only with its neighbours on each side, so that a check takes linear time."""
+"""In a large model, an unknown name is compared only with this many neighbours in sort order, for linear time."""
 
 ALIASES_MARK = "x-aliases"
 """Lists the other paths that a field has. JSON Schema names only one."""
@@ -126,7 +126,8 @@ class _Variant:
         fields = []
         for name, rules in self.properties.items():
             marks = as_object(rules)
-            # An older schema lists only the aliases, without their order.
+            # Fall back to the list of aliases, because an older schema does not store the accepted paths or their
+            # order.
             paths = decode_paths(marks.get(ACCEPTED_MARK)) or ((name,), *decode_paths(marks.get(ALIASES_MARK)))
             fields.append(Field(name, paths, rules, ANY_CASE_MARK in self.rules))
         return fields
@@ -407,8 +408,9 @@ class FieldType:
         if len(self._groups) < 2:
             return False
         if not self._matching_tags(weak):
-            # The weaker group's tag matches no variant, which may be a typo. Ignore that tag unless the stronger group
-            # overrides it, so that it stays in the merged data and the model rejects it.
+            # The weaker group's tag (its discriminator value) matches no variant, and may be a typo. Unless the
+            # stronger group overrides the tag, do not let it decide here. It then stays in the merged data, where the
+            # model rejects it.
             weak = {name: value for name, value in weak.items() if name in strong}
         return not set(self._chosen_by(weak)) & set(self._chosen_by(strong))
 
@@ -420,8 +422,8 @@ class FieldType:
         """Return the fields of the weaker group that its own variant does not declare, so they outlast that variant."""
         chosen = self._chosen_by(strong)
         replaced = self._chosen_by(weak) or [one for one in self._groups if one not in chosen]
-        # Keep the fields of all variants only if a tag decides the variant. Otherwise the fields of a third variant
-        # could change which one the model chooses.
+        # If a tag decides the new variant, fields of any variant can be kept. Otherwise keep only those of the new
+        # variant, because other fields could make the model choose a different one.
         heirs = self._groups if len(self._matching_tags(strong)) == 1 else chosen
         return {
             name: value

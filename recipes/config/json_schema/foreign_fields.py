@@ -1,8 +1,8 @@
-"""Decides which undeclared fields of the bases are withheld from a model that would see them. No I/O.
+"""Decides which fields of a base must be hidden from a model that does not declare them but would see them. No I/O.
 
-Such a field may be an allowed extra, or a legacy name that a validator maps, or it may belong to another service. Only
-validation tells them apart. A stored base must stay valid, so the result without them is the reference: a field must
-neither make that result invalid nor change a value that the own document sets.
+Such a field may be an allowed extra, a legacy name that a validator maps, or a field of another service. Only
+validation can tell these cases apart. So the model is first validated without any of these fields. A field is then
+withheld if adding it makes the result invalid, or changes a value that the configuration's own document sets.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ def withheld_fields(
     complete = values_of(validated)
     reference = outcome(foreign)
     if isinstance(reference, Exception):
-        # The data is invalid even without the other services' fields. If the model crashes on those fields, withhold
-        # them, so that the operator sees the validation error that has to be corrected.
+        # The data is invalid even without the other services' fields. If those fields additionally crash a validator,
+        # withhold them, so that the operator sees the real validation error.
         has_crashed = not isinstance(complete, dict | pydantic.ValidationError)
         is_informative = isinstance(reference, pydantic.ValidationError)
         return dict.fromkeys(foreign, _REJECTED) if has_crashed and is_informative else {}

@@ -31,8 +31,8 @@ class _ItemIds:
     """Identifies the items of one stored list, so that a generated value moves with its item."""
 
     def __init__(self) -> None:
-        # This maps the digests of items to their IDs. It keeps those of earlier lists too, because the last list may
-        # have been only a draft.
+        # This maps the digests of list items to their IDs. Items of earlier lists are kept too, because the last list
+        # may have been a draft that was never applied.
         self._by_digest: dict[int, int] = {}
         # This has the digest and the ID of each item in the last list.
         self._last: list[tuple[int, int]] = []
@@ -95,7 +95,8 @@ class GeneratedDefaults:
         try:
             revalidated = validate(completed)
         except Exception:
-            # pydantic does not validate defaults, so a remembered default may be invalid as input.
+            # Keep the model as it is if the validation fails. pydantic does not validate defaults, so a remembered
+            # default may be invalid as input.
             return restored
         return self._restored(model, editable_copy(plain), (), revalidated)
 
@@ -116,7 +117,8 @@ class GeneratedDefaults:
             new = self._restored(part, inner, place, targets.get(name))
             if field is not None and key not in stored and _is_generated(value, name, field):
                 is_plain_group = field.factory is type(part) and bool(declared_fields(part))
-                # A nested model that is its own factory is skipped, because its fields were restored one by one above.
+                # Skip a nested model whose default factory is its own class, because its fields were restored one by
+                # one above.
                 if not is_plain_group:
                     new = self._values.setdefault(place, new)
                 if new != part:
@@ -142,6 +144,6 @@ def _is_generated(owner: object, name: str, field: DeclaredField) -> bool:
         value = vars(owner).get(name)
         if parts_of(value) is None and isinstance(value, Hashable):
             return True
-    # A validator may have filled a container in place, so the value counts as generated only if the factory's results
-    # vary.
+    # A validator may have modified a mutable default in place. So count such a value as generated only if the factory
+    # returns a different result each time.
     return is_volatile(field)

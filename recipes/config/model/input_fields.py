@@ -83,6 +83,6 @@ def _field(name: str, field: Mapping[str, Any], config: Mapping[str, Any], const
         try:
             default, factory = factory(), None
         except Exception:
-            # The factory needs something that this process lacks, so the field has no usable default.
+            # The default factory fails in this process, so treat the field as required.
             is_required = True
     return InputField(tuple(paths) or ((name,),), dump_key, default, factory, is_required)

@@ -1,4 +1,4 @@
-"""Carries a change of the environment over to a settings object that was made before that change. No I/O."""
+"""Updates a settings object with the environment's changes since that object was created. No I/O."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def rebased(
     path: Path = (),
     _enclosing: tuple[int, ...] = (),
 ) -> T:
-    """Return a value with the parts of ``new`` wherever it still has those of ``old``, as in a three-way merge.
+    """Merge three ways: return ``value`` with the parts of ``new`` wherever ``value`` still equals ``old``.
 
     Args:
         value: The object, or a part of it.

@@ -1,7 +1,7 @@
 """The cache file of a configuration, which stays usable when a deploy changes the bases.
 
-If a deploy changes ``base=``, the cache file still supplies the documents that it has. During an outage, the start then
-fails for a new base, unless you pass ``default=`` and ``wait=False``.
+If a deploy changes ``base=``, the documents that are in the cache file can still be used. A newly added base is not in
+it, so a start during an outage fails unless ``default=`` and ``wait=False`` are passed.
 """
 
 from __future__ import annotations

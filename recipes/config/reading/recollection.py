@@ -1,7 +1,7 @@
-"""What a process knows about the past of one key: which versions were rejected, and which the store has lost.
+"""Tracks which versions of a configuration were rejected, and which versions the store has lost.
 
-A version is *lost* if this process has had it, and the store now has an older one or none, although nobody has deleted
-it. That happens when the store is restored from a backup, or comes back empty. The knowledge outlasts the process in
+A version is *lost* if this process has seen it, and the store now has an older version or none without a deletion. That
+happens when the store is restored from a backup, or comes back empty. For later processes, this information is saved in
 the cache file and in the store (:mod:`recipes.config.reporting.last_good`).
 """
 
@@ -28,7 +28,7 @@ from recipes.errors import ClientError, CompactedError
 
 
 class Recollection:
-    """The past of one key, as far as one process knows it.
+    """What one process knows about the rejected and the lost versions of one configuration key.
 
     Args:
         store: Reads the key.
@@ -52,7 +52,7 @@ class Recollection:
         self.has_read = False
 
     async def read(self) -> None:
-        """Read the store's record.
+        """Read the ``LastGood`` record that other processes have stored.
 
         Raises:
             ClientError: The cluster is unreachable.
@@ -62,20 +62,20 @@ class Recollection:
         if result is not None:
             self._stored = LastGood.decode(result[0].value if len(result) else None)
         else:
-            # The role may not cover the report keys. Read the document instead, because any response identifies the
-            # store.
+            # The user's role may not cover that record. Read the document instead, because the header of any response
+            # shows whether the store was replaced.
             result = await client.range(self._store._head, prefix=self._store._format is None, count_only=True)
         self._mark = store_mark(result)
         self.has_read = True
 
     def follow(self, active: Candidate) -> None:
-        """Note a version that has arrived through the watch, and so was written or deleted on purpose."""
+        """Record a version from the watch. It comes from a real write or deletion, so nothing was lost."""
         self._last = active
         if self.record.active is not None and self.record.active != active.version:
             self.record = LastGood()
 
     async def compare(self, active: Candidate) -> None:
-        """Note a version that has come from a listing, and so may belong to another store.
+        """Record a version from a full read, and check whether the store has lost the previous version.
 
         Raises:
             ClientError: The store could not be read.
@@ -86,7 +86,8 @@ class Recollection:
         for known in (self.record, self._stored):
             if known.active == active.version:
                 record = record.merged(known)
-        # After the store was emptied, a new document is a deliberate replacement, and not a sign of lost data.
+        # If the store was already known to have lost the document, a new document is a deliberate replacement and not a
+        # further loss.
         is_replacement = self.record.has_vanished and bool(active.raw)
         if not is_replacement and await self._is_lost(self._last, active):
             loss = LastGood(active.version, lost=self._last.version, reverted=self._changed(self._last.raw, active.raw))
@@ -100,8 +101,8 @@ class Recollection:
     async def _is_lost(self, last: Candidate, active: Candidate) -> bool:
         if not last.raw or active.version > last.version or active.raw == last.raw:
             return False
-        # Within one store, only a deletion of the document or of some of its keys lowers the version. So any new
-        # content at a lower version means that the store has lost the last one.
+        # Unless the store was replaced, the version goes down only if the document or some of its keys are deleted. So
+        # new content at a lower version means that the store has lost the last version.
         if not active.raw.items() <= last.raw.items():
             return True
         try:
@@ -117,7 +118,7 @@ class Recollection:
         return not last.raw.items() <= {item.raw_key[len(self._store._head) :]: item.value for item in past}.items()
 
     def _changed(self, old: Raw, new: Raw) -> tuple[str, ...]:
-        """Name the top-level fields that differ. Values and inner names may be secret."""
+        """Name the top-level fields that differ. Values and nested names are omitted, as they may be secret."""
         before, after = self._fields(old), self._fields(new)
         return tuple(str(name) for name in before | after if before.get(name) != after.get(name)) if new else ()
 
@@ -130,11 +131,11 @@ class Recollection:
         return plain if isinstance(plain, dict) else {}
 
     def note_rejection(self, service: str, active: int, used: Candidate) -> None:
-        """Note that this process uses another version than the active one."""
+        """Record that this process has rejected the active version, and runs on ``used`` instead."""
         self.record = LastGood(active, used.raw, used.version, {service: used.version}).merged(self.record)
 
     def cache_records(self) -> State:
-        """Return the records from which a later process recollects the same."""
+        """Return the records to save in the cache file, so that a later process starts with the same information."""
         values = {self._mark_key: json.dumps(self._last_mark).encode()}
         if self.record.using or self.record.lost:
             values[self._cache_key] = replace(self.record, raw={}).encode()

@@ -1,7 +1,8 @@
 """Decides which changes of a model's secret files to accept.
 
-A file that is missing, empty or invalid keeps its accepted value, and holds up neither the other files nor a change of
-the documents. The methods read files and run validators, so call them through ``call_user_code``.
+If a file is missing, empty or invalid, its field keeps the last accepted value. That blocks neither changes of the
+other files nor changes of the documents. The methods read files and run validators, so call them through
+``call_user_code``.
 """
 
 from __future__ import annotations
@@ -18,8 +19,7 @@ from recipes.config.reading.loader import Invalid, LoadedConfig, Loader
 from recipes.config.secrets.secret_files import Contents, FileField, Reading, Stamp
 
 POLL_SECONDS = 1.0
-"""How often the files are checked. A change counts at the second check that finds it, so a half-written file does not.
-"""
+"""How often the files are checked. A change must be seen by two checks, so that a half-written file is ignored."""
 
 
 class Rotation(Generic[Model]):
@@ -36,18 +36,18 @@ class Rotation(Generic[Model]):
         # These are the paths of all secret files that have been seen so far.
         self._paths: frozenset[str] = frozenset()
         self.rejection = ""
-        # Accept whatever the files have, since there is nothing earlier to keep.
+        # Accept the files' initial contents, because there are no earlier values to keep.
         reading = self._files.read()
         self._settle(reading)
         self._files.accepted = None if reading.unreadable else reading.contents
 
     @property
     def is_due(self) -> bool:
-        """Whether to call :meth:`apply`. Rejected files are tried again, because another document may suit them."""
+        """Whether to call :meth:`apply`. Rejected files are retried, because they may be valid with a new document."""
         return self._settled.contents != self._files.accepted or bool(self._settled.unreadable or self.rejection)
 
     def poll(self) -> bool:
-        """Check the files, and return whether a change has settled."""
+        """Check the files, and return whether they have new contents that were the same at the previous check."""
         reading = self._files.read()
         has_settled = reading.stamp == self._polled and reading[1:] != self._settled[1:]
         self._polled = reading.stamp
@@ -56,11 +56,11 @@ class Rotation(Generic[Model]):
         return has_settled
 
     def apply(self, in_use: LoadedConfig[Model], newest: Sequence[Raw]) -> LoadedConfig[Model]:
-        """Accept the changed files that are valid, and return the versions in use as they load with those files.
+        """Accept the changed files that are valid, and return the settings in use, reloaded with those files.
 
         Args:
             in_use: The settings in use.
-            newest: The active version of each layer. A file that suits only those is accepted too.
+            newest: The active version of each layer. A file that is valid only with those versions is accepted too.
         """
         reading = self._settled
         accepted = self._files.accepted or {}
@@ -105,7 +105,7 @@ class Rotation(Generic[Model]):
         return in_use
 
     def _is_lost(self, path: Path, old: Json, new: Json) -> bool:
-        """Return whether the file of a field, or that of one of its parts, is missing or empty."""
+        """Return whether the secret file of a field, or of one of its nested fields, is now missing or empty."""
         if not (isinstance(old, dict) and isinstance(new, dict)):
             # A nested value that never had its own file is an entry in a JSON file, and may have been removed on
             # purpose.
@@ -114,7 +114,7 @@ class Rotation(Generic[Model]):
         return any(self._is_lost((*path, name), old[name], new.get(name, "")) for name in changed)
 
     def _has_had_file(self, path: Path) -> bool:
-        """Return whether a part of a field has had its own file, such as ``db/password`` or ``db__password``."""
+        """Return whether a nested field has ever had a file of its own, such as ``db/password`` or ``db__password``."""
         name = re.compile(r"[\W_]+".join(map(re.escape, path)) + r"($|[\W_])", re.IGNORECASE)
         return any(map(name.search, self._paths))
 
@@ -128,6 +128,6 @@ class Rotation(Generic[Model]):
 
 
 def _updated(old: Contents, new: Contents, fields: Collection[FileField]) -> Contents:
-    """Return the old contents, with some fields as they are in the new ones."""
+    """Return ``old`` with the given fields taken from ``new``. A field that ``new`` lacks is removed."""
     kept = {field: value for field, value in old.items() if field not in fields}
     return kept | {field: new[field] for field in fields if field in new}

@@ -1,4 +1,4 @@
-"""Decides whether a process may start on an earlier version than the active one, and explains a start that fails."""
+"""Decides whether a process may start with an earlier version than the active one, and explains a failed start."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from recipes.errors import ClientError, ConfigInvalidError, LeaseNotFoundError
 async def check_fallbacks(
     layers: Sequence[Layer], stored: Sequence[Stored], choices: Sequence[Choice], service: str
 ) -> Invalid | None:
-    """Refuse to start on an earlier version beside a process of the same service that uses the active one.
+    """Refuse to start with an earlier version if another process of the same service runs with the active one.
 
-    The starting process then has another model or environment, as a new release has. If the service has itself rejected
-    the active version, the start is allowed, so that an edit never prevents the restart of a running process.
+    The starting process must then have a different model or environment, as in a faulty new release. If the service's
+    processes have rejected the active version too, the start is allowed, so that a bad edit never prevents a restart.
     """
     for index, (layer, state, choice) in enumerate(zip(layers, stored, choices, strict=True)):
         error = next((one.error for one in choice.rejections if not one.candidate.is_staged), None)
@@ -54,7 +54,7 @@ async def _user_of(layer: Layer, state: Stored, service: str) -> Report | None:
 
 
 def suspects(invalid: Invalid, layers: Sequence[Layer], stored: Sequence[Stored]) -> list[tuple[Layer, Stored]]:
-    """Return the stored layers that may be at fault, the last changed one first. An error may concern several."""
+    """Return the layers whose stored documents may have caused an error, starting with the most recently changed."""
     pairs = list(zip(layers, stored, strict=True))
     candidates = pairs if invalid.layer is None else [pairs[invalid.layer]]
     return sorted((pair for pair in candidates if pair[1].active.raw), key=lambda pair: -pair[1].active.version)
@@ -88,7 +88,7 @@ def start_error(
 
 
 async def note_missing_grant(error: ConfigInvalidError, layer: Layer) -> None:
-    """Add a note if the role cannot tell, or find out, which version the running processes have kept."""
+    """Add a note to ``error`` if the role may not read or write the record of the version that other processes kept."""
     client = layer.store._client
     key = last_good_key(layer.key)
     try:

@@ -1,7 +1,7 @@
-"""The record through which running processes tell a starting one what they use, and why. No I/O.
+"""The record that tells a starting process which version the running ones use instead of the active one. No I/O.
 
 It is stored at :func:`~recipes.config.keys.last_good_key`, and in the cache file. Every published change deletes it. A
-direct put does not, so the record names the active version that it is about.
+direct put does not, so the record names the active version to which it applies.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from recipes.config.documents.document import Raw
 
 @dataclass(frozen=True, slots=True)
 class LastGood:
-    """What processes know about one configuration key beyond its active version.
+    """The fallback version of one configuration key, and any version that the store has lost.
 
     Attributes:
         active: The active version that the record is about, or 0 if none exists. Releases before 0.16.0 omit it.
@@ -24,7 +24,7 @@ class LastGood:
         version: The version of that document.
         using: For each service that has rejected the active version, the oldest version that one of its processes uses
             instead, or 0 for the default. A process without a service has the name "".
-        lost: The version that a restore or an emptied store has taken away, or 0.
+        lost: The version that was lost when the store was restored or emptied, or 0.
         reverted: The fields in which that version differed from the active one.
     """
 
@@ -37,7 +37,7 @@ class LastGood:
 
     @classmethod
     def decode(cls, value: bytes | None) -> LastGood:
-        """Return a stored record. It is empty if the value is missing, or another program has written it."""
+        """Decode a stored record. Return an empty record if the value is missing or malformed."""
         try:
             record = json.loads(value or b"{}")
             return cls(
@@ -53,7 +53,7 @@ class LastGood:
 
     @property
     def has_vanished(self) -> bool:
-        """Whether the store has lost the document altogether."""
+        """Whether the store was emptied or restored, and now has no version of the document at all."""
         return self.lost > 0 and self.active == 0
 
     def encode(self) -> bytes:
@@ -63,7 +63,7 @@ class LastGood:
         return json.dumps(record | ({"kept": self.version, "keys": keys} if keys else {})).encode()
 
     def merged(self, other: LastGood) -> LastGood:
-        """Return this record together with what another one says about the same active version."""
+        """Return this record merged with ``other``, which is ignored if it applies to a different active version."""
         if other.active not in (self.active, None):
             return self
         newest = other if other.raw and other.version >= self.version else self

@@ -31,8 +31,8 @@ async def store_schema(client: Client, key: str, own: dict[str, Json]) -> None:
         item = await client.get(schema_key(key))
         stored = decode_schema(item)
         schema = merged_schema(own, stored)
-        # Several configurations share this base. Keep the stored marks on their defaults, which an edit must preserve
-        # too.
+        # If several configurations share this base, keep the stored descriptions of their defaults, because an edit
+        # must preserve the defaults of all of them.
         if len(dependents_in(schema)) > 1:
             _add_presets(schema, stored)
         writes = _replace(key, item, schema)
@@ -108,7 +108,7 @@ def _rebuilt(
         schema = merged_schema(model, schema)
     for model in running:
         _add_presets(schema, model)
-        # Editors need the list of bases for as long as any running release reads them.
+        # Keep the list of bases for as long as any running release reads them, because editors need it.
         if model.get(BASES_MARK):
             schema[BASES_MARK] = model[BASES_MARK]
     return with_secrets_of(schema, stored)

@@ -1,4 +1,4 @@
-"""Keeps a rollback from making a secret valid again that was replaced or removed since. No I/O."""
+"""Prevents a rollback from restoring a secret that has since been replaced or removed. No I/O."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ class KeptSecrets(NamedTuple):
     Attributes:
         document: The document.
         changed: The names of the fields whose secrets differ between the two versions.
-        unclear: Those of them in which the secrets could not be kept, because they are in a list, whose items may have
-            moved, or in a group that only one version has.
+        unclear: The changed fields whose active secrets could not be copied. They are in a list, whose items may have
+            moved, or in a nested object that only one version has.
     """
 
     document: Json
@@ -25,7 +25,7 @@ class KeptSecrets(NamedTuple):
 
 
 def keep_secrets(old: Json, active: Json, secrets: tuple[Path, ...], at: Path = ()) -> KeptSecrets:
-    """Give an old document the active one's secrets.
+    """Return an old document with its secrets replaced by those of the active document.
 
     >>> keep_secrets({"cents": 1, "pin": "old"}, {"cents": 2, "pin": "new"}, (("pin",),))
     KeptSecrets(document={'cents': 1, 'pin': 'new'}, changed=['pin'], unclear=[])

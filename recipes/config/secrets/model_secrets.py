@@ -36,15 +36,15 @@ class RedactedError(Exception):
 
 
 class Leaf(NamedTuple):
-    """A value inside a model that has no parts.
+    """A scalar value inside a model instance, and where it was found.
 
     Attributes:
         value: The value.
         path: Its place in a document.
-        secrets: The paths of the secret fields, relative to it.
+        secrets: The paths of the secret fields, relative to ``path``. The empty path marks the value itself.
         holder: The ``SecretStr`` or similar object that contains it, if there is one.
-        is_set: Whether a pydantic model was given the nearest field around it, instead of using the default.
-        is_in_settings: Whether it lies in a field that a pydantic-settings class was given, as by the environment.
+        is_set: Whether the nearest enclosing pydantic field was set explicitly, and not left at its default.
+        is_in_settings: Whether it is in a field that was set on a pydantic-settings class, as by the environment.
     """
 
     value: object
@@ -56,12 +56,12 @@ class Leaf(NamedTuple):
 
     @property
     def is_secret(self) -> bool:
-        """Whether its type or its field is secret."""
+        """Whether the value has a secret type, or lies in a secret field."""
         return () in self.secrets
 
     @property
     def texts(self) -> list[str]:
-        """The ways in which a message or a document may spell it. The first is that of a document."""
+        """The forms in which the value may appear in a message or a document. The first is the form in a document."""
         value = self.value
         if type(value) in (str, int, float):
             return [str(value)]
@@ -102,7 +102,7 @@ def secrets_in(value: object, paths: tuple[Path, ...]) -> Iterator[str]:
 def default_secrets(kind: type, paths: tuple[Path, ...]) -> Iterator[str]:
     """Yield the secrets in the defaults of a model's class. This calls the factories of its secret fields."""
     fields = getattr(kind, "model_fields", None) or getattr(kind, "__dataclass_fields__", {})
-    # A dataclass stores pydantic's `Field(...)` as the default of its own field.
+    # In a dataclass, pydantic's `Field(...)` is stored as the field's default, so unwrap it.
     fields = {name: one.default if isinstance(one.default, FieldInfo) else one for name, one in fields.items()}
     defaults = {name: field.default for name, field in fields.items()}
     for name in fields.keys() & {path[0] for path in paths if path}:
@@ -114,13 +114,13 @@ def default_secrets(kind: type, paths: tuple[Path, ...]) -> Iterator[str]:
 
 
 def placeholder_values(secrets: Iterable[str]) -> Iterator[str]:
-    """Yield the environment variables that the texts of secret fields name, since a validator may expand them."""
+    """Yield the values of the environment variables that are named in these texts, as a validator may expand them."""
     names = re.findall(r"\w+", " ".join(secrets))
     return (os.environ[name] for name in names if name in os.environ)
 
 
 def leaves_of(value: object, secrets: tuple[Path, ...] = (), path: Path = ()) -> Iterator[Leaf]:
-    """Yield the single values inside a value, at any depth. A reference to an enclosing object is skipped."""
+    """Yield the scalar values inside an object, at any depth. Circular references are skipped."""
     pending: list[tuple[Leaf, tuple[int, ...]]] = [(Leaf(value, path, secrets), ())]
     while pending:
         node, enclosing = pending.pop()
@@ -133,7 +133,7 @@ def leaves_of(value: object, secrets: tuple[Path, ...] = (), path: Path = ()) ->
 
 
 def _children(node: Leaf) -> list[Leaf] | None:
-    """Return the parts of a value, or None if it has none."""
+    """Return the items or fields of a value, or None if it is a scalar."""
     value = node.value
     if isinstance(value, SecretStr | SecretBytes | Secret):
         # Call pydantic's own method, which works for all three classes, because a subclass may override it.
@@ -180,6 +180,6 @@ def _parts(node: Leaf) -> dict[Any, object] | None:
 
 
 def _is_parsed(value: object) -> bool:
-    """Return whether a value has a standard type whose text is its input."""
+    """Return whether a value has a standard type, such as a URL, whose ``str()`` is the text it was parsed from."""
     owner = next(kind for kind in type(value).__mro__ if "__str__" in vars(kind) or "__repr__" in vars(kind))
     return owner.__module__.partition(".")[0] in _VALUE_PACKAGES

@@ -1,9 +1,9 @@
-"""Remembers the secrets that a process has had in its settings, although no document contains them. No I/O.
+"""Remembers the secrets in a process's settings that do not come from a stored document. No I/O.
 
-Such an *own secret* comes from the environment, a file or a placeholder. It is remembered after its rotation too,
-because the application may still hold a copy of the earlier settings. Messages are scrubbed of own secrets
-(:meth:`recipes.config.model.binding.Binding.known_secrets`), and writes must not store them
-(:mod:`recipes.config.writing.secret_check`).
+Such an *own secret* comes from the environment, a secret file, or a placeholder such as ``${PASSWORD}`` that a
+validator expands. It is still remembered after it has been rotated, because the application may still hold a copy of
+the earlier settings. Messages are scrubbed of own secrets (:meth:`recipes.config.model.binding.Binding.known_secrets`),
+and writes must not store them (:mod:`recipes.config.writing.secret_check`).
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from recipes.config.secrets.model_secrets import Leaf, leaves_of, placeholder_va
 from recipes.config.secrets.redaction import COPY_CHARS_MIN
 
 REMEMBERED_MAX = 10_000
-"""Bounds the memory, because a validator may generate a new secret at each reload. The oldest are forgotten first."""
+"""How many secrets are remembered, because a validator may generate one at each reload. The oldest are dropped."""
 
 
 class OwnSecret(NamedTuple):
-    """One own secret, or an ordinary value that contains one or an expanded variable, such as a URL with a password.
+    """An own secret, or a value that contains one or an expanded variable, such as a URL with a password.
 
     Attributes:
         path: Its place in a document.
         text: Its value.
         holder: The ``SecretStr`` or similar object that contains it, if there is one.
-        has_placeholder: Whether a validator has made it from other input in a document.
+        has_placeholder: Whether a validator has derived it from a stored value, such as a placeholder.
     """
 
     path: Path
@@ -41,7 +41,7 @@ class OwnSecret(NamedTuple):
 def own_secrets_in(
     model: object, paths: tuple[Path, ...], documents: Sequence[Json] | None, from_files: Collection[str]
 ) -> tuple[list[OwnSecret], list[Leaf]]:
-    """Return the own secrets in an instance of the model, and the texts that it has from a source or a placeholder.
+    """Return a model instance's own secrets, and its strings from the environment, files or placeholders.
 
     Args:
         model: The instance.
@@ -73,7 +73,8 @@ def own_secrets_in(
     secrets = [(leaf, text) for leaf, text in leaves if leaf.is_secret or (leaf.is_in_settings and text in from_files)]
     own = [(leaf, text) for leaf, text in secrets if not is_stored(text) and is_from_outside(leaf, text)]
     recognizable = {text for _, text in own if len(text) >= COPY_CHARS_MIN}
-    # A stored text that the settings have unchanged is no placeholder, even if it names a variable.
+    # Look for placeholders only among the stored strings that validation has replaced. A string that is still in the
+    # settings was not expanded, even if it names a variable.
     replaced = stored.difference(text for _, text in leaves)
     expanded = {text for text in placeholder_values(replaced) if len(text) >= COPY_CHARS_MIN}
     found = [OwnSecret(leaf.path, text, leaf.holder, has_input(leaf)) for leaf, text in own]
@@ -84,7 +85,8 @@ def own_secrets_in(
             if is_derived or is_expanded:
                 found.append(OwnSecret(leaf.path, text, None, is_expanded or has_input(leaf)))
     places = {one.path for one in found}
-    # Python shares its objects for numbers and single characters, so they do not show where they come from.
+    # These values are later recognized by object identity. That does not work for numbers and single characters,
+    # because Python shares those objects, so leave them out.
     texts = (one for one, text in leaves if text not in stored and text[1:] and not isinstance(one.value, int | float))
     return found, [leaf for leaf in texts if leaf.is_in_settings or leaf.path in places]
 
@@ -95,11 +97,11 @@ def texts_in(plain: Json) -> set[str]:
 
 
 class OwnSecrets:
-    """The own secrets of one configuration, past and present. Safe on any thread.
+    """The current and former own secrets of one configuration. Thread-safe.
 
     Attributes:
-        loaded: The texts that a source or a placeholder has put into the settings, by their paths and IDs. Only its
-            identity tells a text that a caller passes back from an equal one that the caller has chosen.
+        loaded: The strings that came from the environment, files or placeholders, by path and ``id()``. Object identity
+            distinguishes a string that a caller copies from the settings from an equal one that it chose.
     """
 
     def __init__(self) -> None:
@@ -107,7 +109,7 @@ class OwnSecrets:
         self.loaded: dict[tuple[Path, int], object] = {}
 
     def remember(self, secrets: Iterable[OwnSecret], loaded: Iterable[Leaf] = ()) -> None:
-        """Add some secrets, and some values that no document has."""
+        """Remember own secrets, and add strings to ``loaded``."""
         self._known.update({(secret.path, secret.text): secret for secret in secrets})
         self.loaded.update({(leaf.path, id(leaf.value)): leaf.value for leaf in loaded})
         tables: list[dict[Any, Any]] = [self._known, self.loaded]

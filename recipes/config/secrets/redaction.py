@@ -103,8 +103,8 @@ class Redactor:
         return write_document(secrets.shown(None if old is None else old.plain), format)
 
     def detached(self, before: str, document: str, format: DocumentFormat | None) -> list[Path]:
-        """Return the fields that a YAML alias connected to a secret in ``before``, and no longer does."""
-        # A version that cannot be parsed is not shown, and has no aliases to lose.
+        """Return the fields that were YAML aliases of a secret in ``before``, and are not in ``document``."""
+        # Ignore a parse error. A version that cannot be parsed is never shown, so it cannot reveal a secret.
         with suppress(ValueError):
             if self and format == "yaml" and "*" in before:
                 _, plain = (read_document(one, format) for one in (before, document))
@@ -156,7 +156,7 @@ class Redactor:
             plain = read_document(document, format)
         except ValueError:
             return None
-        # A document without fields, such as prose that YAML reads as one string, counts as secret as a whole.
+        # If the document has no fields, such as prose that YAML reads as one string, treat all of it as secret.
         if not isinstance(plain, dict | list):
             return _Secrets(plain, {()}, set())
         names = {field_name(path).casefold() for path in self.paths} - {""}
@@ -242,8 +242,8 @@ class _Secrets:
         return hide(self.plain, ())
 
     def _name(self, name: str) -> str:
-        # Only a name with ":" or "=" can contain a value. Masking an ordinary name would give away a weak secret that
-        # happens to equal it.
+        # Mask secrets only in names with ":" or "=", because only those can contain a value. If an ordinary field name
+        # were masked, a reader could infer that a secret equals that name.
         return self._replace(name) if re.search("[:=]", name) else name
 
     def scrub(self, message: str) -> str:
@@ -284,7 +284,8 @@ def _copies(plain: Json, secrets: Iterable[str]) -> Iterator[Path]:
 
 
 def _has_url_password(document: str, format: DocumentFormat) -> bool:
-    # JSON is parsed first, because its text may escape slashes, and may have no spaces that end a URL.
+    # Parse JSON before the search, because its raw text may escape slashes, and may have no whitespace to mark the end
+    # of a URL.
     if format == "json":
         with suppress(ValueError, RecursionError):
             return any(url_passwords(value) for _, value in walk(json.loads(document)) if isinstance(value, str))
@@ -300,7 +301,10 @@ def _placeholders(redacted: Json) -> Iterator[Path]:
 
 
 def _secret_nodes(document: str, paths: tuple[Path, ...]) -> set[Path]:
-    """Return where a YAML document has its secrets, or an alias of one. For a key, that is the mapping around it."""
+    """Return the paths of a YAML document's secrets and of their aliases.
+
+    If an alias of a secret is used as a key, the path is that of the mapping that has the key.
+    """
 
     def visit(node: yaml.Node, secrets: tuple[Path, ...]) -> None:
         if isinstance(node, yaml.MappingNode):
@@ -329,7 +333,7 @@ def _restored(edited: Json, shown: Json, stored: Json, path: Path) -> Json:
     """Replace the placeholders in ``edited``, which was edited from ``shown``, the rendering of ``stored``."""
     if not any(_has_placeholder(value) for _, value in walk(edited)):
         return edited
-    # The reprs are compared, because `==` takes 1 and True for equal.
+    # Compare the reprs, because `==` treats 1 and True as equal.
     if repr(edited) == repr(shown):
         return stored
     if _has_placeholder(edited):
@@ -339,8 +343,8 @@ def _restored(edited: Json, shown: Json, stored: Json, path: Path) -> Json:
         real = stored if isinstance(stored, dict) else {}
         return {name: _restored(one, visible.get(name), real.get(name), (*path, name)) for name, one in edited.items()}
     if isinstance(edited, list):
-        # List items may have moved. So an item gets its stored secrets back only if it is unchanged and looks unlike
-        # all others.
+        # List items may have been reordered, so match them by content. An item gets its stored secrets back only if its
+        # redacted form is unchanged and unique in the list.
         pairs = list(zip(shown, stored, strict=True)) if isinstance(shown, list) and isinstance(stored, list) else []
         by_rendering: dict[str, list[Json]] = {}
         for visible_item, real_item in pairs:

@@ -1,11 +1,11 @@
 """The files in the ``secrets_dir`` of a model's pydantic-settings classes.
 
 Such a class reads its files whenever it is validated, so a file that is empty or half written would reach the settings
-with the next change of a document. Validation therefore uses the *accepted* contents: while the files differ from
-those, the class is told to read no files, and gets the accepted values as input instead. A nested class that cannot
-take such input is replaced by its instance from the settings in use. If a class builds its own source of secret files,
-that source is replaced with one that supplies the accepted values.
-:mod:`recipes.config.reading.rotation` decides what to accept.
+with the next change of a document. Validation therefore uses the *accepted* contents, which are the last ones found to
+be complete and valid: while the files differ from those, the class is told to read no files, and gets the accepted
+values as input instead. A nested class that cannot take such input is replaced by its instance from the settings in
+use. If a class builds its own source of secret files, that source is replaced with one that supplies the accepted
+values. :mod:`recipes.config.reading.rotation` decides what to accept.
 
 A change is noticed by ``stat``, which follows symbolic links, since Kubernetes replaces a volume's files by changing
 one link. Only then are the class's sources run, which may be slow. Call this module through ``call_user_code``.
@@ -39,7 +39,7 @@ from recipes.config.secrets.settings_sources import (
 T = TypeVar("T")
 
 Stamp: TypeAlias = frozenset[tuple[str, int, int, int, int]]
-"""The path, inode, times of the last change and size of each file."""
+"""Identifies a state of the files by the path, inode, mtime, ctime and size of each."""
 
 
 class FileField(NamedTuple):
@@ -53,11 +53,11 @@ Contents: TypeAlias = Mapping[FileField, Json]
 
 
 class Reading(NamedTuple):
-    """The files at one moment.
+    """The result of reading the secret files once.
 
     Attributes:
         stamp: Identifies that state of the files.
-        contents: What they supply.
+        contents: The value that the files supply for each field.
         unreadable: The fields whose files cannot be read or parsed. The name "" stands for all fields of a class.
     """
 
@@ -66,13 +66,13 @@ class Reading(NamedTuple):
     unreadable: frozenset[FileField] = frozenset()
 
     def is_readable(self, field: FileField) -> bool:
-        """Return whether ``contents`` says what a field's file has."""
+        """Return whether a field's file could be read and parsed, so that ``contents`` is reliable for that field."""
         names = {"", *spellings_of(*field)}
         return not any(one.kind is field.kind and one.name.casefold() in names for one in self.unreadable)
 
 
 class _Place(NamedTuple):
-    """An instance of a class in the settings, and the factory that makes it if no document has that group."""
+    """A pydantic-settings instance within the settings, with its path and its field's default factory."""
 
     path: Path
     value: object
@@ -80,19 +80,19 @@ class _Place(NamedTuple):
 
     @property
     def kind(self) -> type:
-        """The class."""
+        """The instance's class."""
         return type(self.value)
 
 
 class _InUse(NamedTuple):
-    """The instances in the settings in use, and the data and the contents from which those were validated."""
+    """The pydantic-settings instances in use, and the document data and file contents that they were built from."""
 
     places: list[_Place]
     plain: Json
     contents: Contents
 
     def can_supply(self, place: _Place, plain: Json, contents: Contents) -> bool:
-        """Return whether an instance is what other data and contents would result in."""
+        """Return whether an instance in use can be reused, as ``plain`` and ``contents`` would give the same."""
         has_input = has_field(plain, place.path) or has_field(self.plain, place.path)
         fields = [field for field in {**contents, **self.contents} if field.kind is place.kind]
         has_same_files = all(contents.get(field) == self.contents.get(field) for field in fields)
@@ -103,7 +103,7 @@ class SecretFiles:
     """The secret files of one model.
 
     Attributes:
-        accepted: The contents that validation uses, or None while it uses whatever the files have.
+        accepted: The contents that validation uses, or None if it reads the files directly.
     """
 
     def __init__(self, classes: Iterable[Any]) -> None:
@@ -123,7 +123,7 @@ class SecretFiles:
         return bool(self._classes)
 
     def read(self) -> Reading:
-        """Return what the files have now."""
+        """Return the current contents of the files."""
         stamp = self._stamp()
         reading = self._last
         # Read again after a failure even if no file has changed, because the cause may lie outside the files.
@@ -140,13 +140,13 @@ class SecretFiles:
         return texts_in([*self._last.contents.values(), *(self.accepted or {}).values()])
 
     def locate(self, model: object, plain: Json) -> None:
-        """Note where the settings in use, which were validated from this data, have instances of the classes."""
+        """Record the pydantic-settings instances in the settings in use, and the data ``plain`` that they came from."""
         places = [place for place in _places_in(model, (), None, ()) if place.kind in self._classes]
         self._in_use = _InUse(places, plain, self.accepted or {})
 
     @contextmanager
     def trying(self, contents: Contents) -> Iterator[None]:
-        """Make this thread validate with other contents than the accepted ones during a block."""
+        """Within the block, make this thread validate with ``contents`` instead of the accepted contents."""
         self._trial.contents = contents
         try:
             yield
@@ -169,7 +169,8 @@ class SecretFiles:
         reading = self.read()
         if wanted is None:
             return validate(plain)
-        # The files' stamp is checked again after the validation, because a file may change while the class reads it.
+        # If the files have the wanted contents, let the class read them. Use the outcome only if the files did not
+        # change during the validation.
         if reading.contents == wanted and not reading.unreadable:
             try:
                 result = validate(plain)
@@ -217,7 +218,7 @@ class SecretFiles:
 
 
 def _paths_in(directory: str, *, is_recursive: bool) -> Iterator[str]:
-    """Yield a directory's entries, if it exists. Only a class with its own sources can read those of subdirectories."""
+    """Yield a directory's entries, if it exists. Only classes with custom sources need those of subdirectories."""
     for parent, directories, names in os.walk(directory):
         yield from (os.path.join(parent, name) for name in (*directories, *names))
         if not is_recursive:
@@ -242,12 +243,15 @@ def _is_constant_default(plain: Json, place: _Place) -> bool:
 
 
 def _is_created_from_input(plain: Json, place: _Place) -> bool:
-    """Return whether an instance can be given the files' contents. They would displace another factory's arguments."""
+    """Return whether the files' contents can be passed to an instance as input.
+
+    They cannot if a custom default factory creates the instance, because the input would replace that factory's result.
+    """
     return has_field(plain, place.path) or place.factory is place.kind
 
 
 def _with_contents(plain: Json, place: _Place, contents: Contents) -> Json:
-    """Return data with which one instance takes these contents instead of its files. Stored values still win."""
+    """Return ``plain`` changed so that one instance gets ``contents`` and reads no files. Stored values win."""
     group = value_at(plain, place.path, {})
     if not isinstance(group, dict):
         return plain

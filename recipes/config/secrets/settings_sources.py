@@ -42,7 +42,7 @@ def from_environment(kind: type[pydantic.BaseModel]) -> dict[str, Any]:
 
 
 def from_files(kind: type[pydantic.BaseModel]) -> tuple[dict[str, Any], set[str]]:
-    """Return the input that a pydantic-settings class owes to its secret files, and the fields whose files are broken.
+    """Return the values that a pydantic-settings class reads from its secret files, and the fields with broken files.
 
     The name "" stands for all fields, if a source fails as a whole.
     """
@@ -53,7 +53,7 @@ def from_files(kind: type[pydantic.BaseModel]) -> tuple[dict[str, Any], set[str]
 
 
 def own_directories(kind: type[pydantic.BaseModel]) -> list[Any]:
-    """Return the directories of the sources that a class builds itself, on which ``WITHOUT_FILES`` has no effect."""
+    """Return the secret directories of a class's custom sources, which ``WITHOUT_FILES`` does not disable."""
 
     def stop(sources: Sequence[Any]) -> Sequence[Any]:
         raise _StoppedError([path for one in sources for path in as_directories(getattr(one, "secrets_dir", None))])
@@ -67,9 +67,10 @@ def as_directories(secrets_dir: Any) -> list[Any]:
 
 
 def create_without_files(kind: type, arguments: Mapping[str, Any], contents: dict[str, Any]) -> object:
-    """Return an instance of a class for which every source of secret files has supplied ``contents``."""
+    """Create an instance of a settings class that gets ``contents`` in place of the contents of its secret files."""
     instance = _create(_subclass(kind), {**arguments, **WITHOUT_FILES}, partial(_replaced, contents))
-    # The subclass adds nothing that an instance needs, and pydantic compares the classes of two models.
+    # Switch the instance back to the original class, because pydantic's `==` compares classes. The subclass was needed
+    # only for creating it.
     object.__setattr__(instance, "__class__", kind)
     return instance
 
@@ -81,7 +82,8 @@ def _replaced(contents: dict[str, Any], sources: Sequence[Any]) -> Sequence[Any]
 
 @cache
 def _constant_source(kind: type) -> Any:
-    # It is a subclass, because pydantic-settings warns of options for which it finds no source of the right class.
+    # Subclass the original source, because pydantic-settings warns about an option if it finds no source of the
+    # matching class.
     methods = {"__init__": lambda self, data: setattr(self, "data", data), "__call__": lambda self: self.data}
     return type(kind.__name__, (kind,), methods)
 
@@ -148,7 +150,7 @@ def has_strict_values(schema: object) -> bool:
         return False
     if schema.get("strict") is True and schema.get("type") not in ("str", "union"):
         return True
-    # A dict without a "type" is not a schema. Its keys are names of fields, so none of them is skipped.
+    # A dict without a "type" is not a schema, but maps field names to schemas. So none of its keys may be skipped.
     skipped = _NOT_VALIDATING if isinstance(schema.get("type"), str) else ()
     return any(has_strict_values(part) for name, part in schema.items() if name not in skipped)
 
@@ -192,7 +194,7 @@ def unread_fields(value: object, plain: object, path: Path = ()) -> Iterator[tup
 
 
 def ignores_arguments(kind: type) -> bool:
-    """Return whether a class never sees the values of a document."""
+    """Return whether a class's custom sources omit its constructor arguments, and so the stored document's values."""
     return has_custom_sources(kind) and _ignores_arguments(kind)
 
 
@@ -202,8 +204,8 @@ def _ignores_arguments(kind: type[pydantic.BaseModel]) -> bool:
 
     Looking for ``init_settings`` among the sources would not do, because another source may wrap it.
     """
-    # Pass a marker under every declared name, because a wrapping source may forward only those. Add an undeclared name
-    # too, because a source with higher priority may override all the declared ones.
+    # Pass a marker under every declared name, because a custom source may forward only declared names. Add an
+    # undeclared name too, because a source with higher priority may override all the declared ones.
     names = [*(one for name in kind.model_fields for one in _names(kind, name)), "undeclared_field"]
     received = _input_of(kind, {**dict.fromkeys(names, _MARKER), **WITHOUT_FILES})
     return received is not None and _MARKER not in repr(received)
@@ -229,7 +231,7 @@ def _input_of(kind: type, arguments: Mapping[str, object], change: _Change = lis
 
 
 def _create(subclass: type, arguments: Mapping[str, object], change: _Change) -> object:
-    """Create an instance of a class from :func:`_subclass`, whose sources pass through ``change``."""
+    """Instantiate a class made by :func:`_subclass`, with ``change`` applied to its list of settings sources."""
     context = copy_context()
     context.run(_change.set, change)
     return context.run(subclass, **arguments)

@@ -1,6 +1,7 @@
 """Finds out how a configuration is stored: as a tree of keys, or as a document in some format.
 
-Processes record both in the stored schema. Without that record, the newest history entry shows how it was written.
+Processes record the layout and the format in the stored schema. Without a schema, the newest history entry shows how
+the configuration was last written.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ class ConfigForm(NamedTuple):
 
     Attributes:
         format: The format of its document, or None for a tree of keys.
-        is_ambiguous: Whether it is a tree although a document is stored too. Other processes may still read that, so
-            the tools then use the tree only if they are asked to, and otherwise warn.
+        is_ambiguous: Whether both a tree and a document are stored. Some processes may still read the document, so the
+            tools use the tree only on request, and otherwise warn.
     """
 
     format: DocumentFormat | None
@@ -34,12 +35,12 @@ class ConfigForm(NamedTuple):
 
     @property
     def is_tree(self) -> bool:
-        """Whether it has one key per field."""
+        """Whether the configuration is stored with one key per field."""
         return self.format is None
 
 
 async def recorded_form(client: Client, key: str) -> ConfigForm | None:
-    """Return how a configuration is stored, or None if the user can read neither a schema nor a history of it."""
+    """Return how a configuration is stored, or None if it has no schema or history that the user may read."""
     reads = [
         Get(schema_key(key)),
         Get(key + HISTORY, prefix=True, sort_by="create", descending=True, limit=1),
@@ -52,7 +53,8 @@ async def recorded_form(client: Client, key: str) -> ConfigForm | None:
     written_as = None if entry is None else _format_of_entry(entry.value)
     if schema.get(LAYOUT_MARK, written_as if document is None else "document") == "tree":
         return ConfigForm(None, is_ambiguous=document is not None)
-    # A writer may have been wrong, so its format counts only for a document that the key's own format cannot explain.
+    # The last writer may have chosen the wrong format. So trust the history's format only if the schema names none, and
+    # the document cannot be parsed in the format of the key's extension.
     is_unreadable = document is not None and DOCUMENT_FORMAT_MARK not in schema and not _parses(document.value, key)
     return ConfigForm((is_unreadable and as_format(written_as)) or document_format(schema, key))
 
@@ -63,7 +65,7 @@ def document_format(schema: Schema, key: str) -> DocumentFormat:
 
 
 def as_format(recorded: Json) -> DocumentFormat | None:
-    """Return the format that a record names, or None if it names none."""
+    """Return a recorded value as a document format, or None if it is not the name of one."""
     return next((format for format in get_args(DocumentFormat) if format == recorded), None)
 
 

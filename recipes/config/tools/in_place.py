@@ -1,7 +1,7 @@
 """Changes the values of a document in its own text, so that its comments and layout stay as they are. No I/O.
 
-The parser has the last word: the text is edited and read again until it gives the wanted data. That also resolves
-YAML's aliases. If an edit of an anchor changes a field that should stay, the next round gives that field its own value.
+The text is edited and parsed again in rounds, until it gives the wanted data. That also handles YAML aliases: if
+editing an anchor changes another field that should stay as it is, the next round gives that field its own value.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from recipes.config.documents.syntax import Dumper
 from recipes.config.tools.positions import Node, comments, locate
 
 ROUNDS_MAX = 6
-"""Removals and additions take a round each, and so does each step in a chain of aliases."""
+"""The maximum rounds of editing. Removals and additions take one each, and so does each step in a chain of aliases."""
 
 LAYOUT_LOST = "this change cannot be made in place, so the document loses its comments and layout"
 
@@ -41,7 +41,7 @@ class _Edit(NamedTuple):
 
 
 def edit_in_place(stored: str, wanted: str, format: DocumentFormat) -> str | None:
-    """Return the text ``stored`` with the data of ``wanted``, or None if that takes more than local edits.
+    """Edit the text ``stored`` so that it has the data of ``wanted``. Return None if local edits cannot achieve that.
 
     Raises:
         ValueError: ``wanted`` cannot be parsed.
@@ -68,7 +68,7 @@ def edit_in_place(stored: str, wanted: str, format: DocumentFormat) -> str | Non
 
 
 def copy_comments(source: str, target: str, format: DocumentFormat) -> str:
-    """Return ``target`` with the comments that only ``source`` has, each at the same field. Both must be valid.
+    """Return ``target`` with the comments of ``source`` added at the same fields. Both must be valid documents.
 
     >>> copy_comments("a: 1\\n# new\\nb: 2", "a: 1  # old\\nb: 2", "yaml")
     'a: 1  # old\\n# new\\nb: 2'
@@ -93,7 +93,7 @@ def copy_comments(source: str, target: str, format: DocumentFormat) -> str:
 def _is_reordered(old: Json, new: Json, format: DocumentFormat) -> bool:
     """Return whether fields have changed places. Their order can matter, as in a mapping of routes."""
     if isinstance(old, list) and isinstance(new, list):
-        # Items may have moved, so only those that hold the same data are known to be the same item.
+        # List items may have moved, so compare only pairs of items that hold the same data.
         unmatched: defaultdict[Hashable, deque[Json]] = defaultdict(deque)
         for item in old:
             unmatched[_identity(item)].append(item)
@@ -103,7 +103,7 @@ def _is_reordered(old: Json, new: Json, format: DocumentFormat) -> bool:
         return False
     shared = old.keys() & new.keys()
     groups = [shared]
-    # TOML writes tables after the other fields wherever they stood, so the two kinds are compared separately.
+    # In TOML, tables always come after the plain fields, so compare the order within each of the two kinds.
     if format == "toml":
         groups = [
             {name for name in shared if isinstance(old[name], kind) and isinstance(new[name], kind)}
@@ -115,7 +115,7 @@ def _is_reordered(old: Json, new: Json, format: DocumentFormat) -> bool:
 
 
 def _placed_comments(text: str, format: DocumentFormat) -> list[tuple[str, Path, bool]]:
-    """Return each comment, the path of its field (empty if there is none), and whether it follows that field."""
+    """Return each comment, the path of its field (empty if it has none), and whether it trails that field's line."""
     found = comments(text, format)
     if not found:
         return []
@@ -130,7 +130,7 @@ def _placed_comments(text: str, format: DocumentFormat) -> list[tuple[str, Path,
 
 
 def _identity(value: Json) -> Hashable:
-    """Return a key that tells 1 from true and from 1.0, and ignores the order of fields."""
+    """Return a comparison key that distinguishes 1 from true and 1.0, and ignores the order of fields."""
     if isinstance(value, dict):
         return frozenset((name, _identity(inner)) for name, inner in value.items())
     if isinstance(value, list):
@@ -195,7 +195,7 @@ def _changes(node: Node, old: Json, new: Json) -> _Changes | None:
 
 
 class _Editor:
-    """Computes the edits of one round."""
+    """Computes the text edits for one round of :func:`edit_in_place`."""
 
     def __init__(self, text: str, format: DocumentFormat) -> None:
         self._text = text
@@ -203,7 +203,7 @@ class _Editor:
         self._newline = "\r\n" if "\r\n" in text else "\n"
 
     def change(self, node: Node, old: Json, new: Json, *, in_flow: bool = False) -> Iterator[_Edit]:
-        """Yield the edits that bring a value closer to ``new``."""
+        """Yield this round's edits for changing a value from ``old`` to ``new``. Later rounds may be needed."""
         if _identity(old) == _identity(new):
             return
         changes = _changes(node, old, new)
@@ -263,7 +263,7 @@ class _Editor:
                     yield _Edit(end, comma.end())
 
     def _removal(self, start: int, end: int) -> _Edit:
-        """Return the edit that removes some text, and its lines if at most a comment would remain of them."""
+        """Return the edit that removes a span of text, and its whole lines if only a comment would remain."""
         rest = _REST_OF_LINE.match(self._text, end)
         if rest is None or not self.starts_line(start):
             return _Edit(start, end)
@@ -330,7 +330,7 @@ class _Editor:
 
 
 class _OneLineDumper(Dumper):
-    """Escapes line breaks, so that a value fits at any indentation."""
+    """A YAML dumper that escapes line breaks in strings, so that a value fits at any indentation."""
 
     def choose_scalar_style(self) -> str:
         style: str = super().choose_scalar_style()
@@ -338,7 +338,7 @@ class _OneLineDumper(Dumper):
 
 
 def _inline(value: Json, format: DocumentFormat, *, in_flow: bool = True, space: str = " ") -> str:
-    """Return a value on one line."""
+    """Serialize a value on one line."""
     if format == "json":
         return json.dumps(value, ensure_ascii=False, separators=(f",{space}", f":{space}"))
     if format == "yaml":
@@ -361,7 +361,7 @@ def _inline(value: Json, format: DocumentFormat, *, in_flow: bool = True, space:
 
 
 def _entry(name: str | None, value: Json, format: DocumentFormat, space: str) -> str:
-    """Return a field or an item as it stands between brackets."""
+    """Serialize a field or a list item for insertion into a collection in braces or brackets."""
     return _inline(value, format, space=space) if name is None else _inline({name: value}, format, space=space)[1:-1]
 
 

@@ -1,4 +1,4 @@
-"""Finds where each value and each comment stands in the text of a valid document. No I/O."""
+"""Finds the position of each value and each comment in the text of a valid document. No I/O."""
 
 from __future__ import annotations
 
@@ -41,13 +41,14 @@ class Node:
         kind: ``flow`` is a collection in brackets, and ``block`` an indented one in YAML. ``table`` and ``tables`` are
             a table and an array of tables in TOML, whose parts may be scattered. Anything else is a ``value``.
         start: Where the value starts.
-        end: Where it ends. For a ``table``, the end of the statement after which it can get another field, or 0.
+        end: Where it ends. For a ``table``, where a new field can be inserted, or 0.
         entry: Where its name or its dash starts, or else the value itself.
         name_end: Where its name ends, or 0 if it has none.
         children: The fields by name, or the items by index.
         anchor: Its YAML anchor.
         statements: The start and end of each header and assignment that belongs to a ``table`` or ``tables``.
-        dotted: The names that precede a field at a ``table``'s end. For ``tables``, the names in their header.
+        dotted: The dotted prefix that a field needs if it is inserted at a ``table``'s end. For ``tables``, the names
+            in their header.
     """
 
     kind: Literal["value", "flow", "block", "table", "tables"]
@@ -61,7 +62,7 @@ class Node:
     dotted: Path = ()
 
     def descendants(self, path: Path = ()) -> Iterator[tuple[Path, Node]]:
-        """Yield everything in this value, each with its path."""
+        """Yield all nodes nested in this one, each with its path."""
         for name, child in self.children.items():
             yield (*path, name), child
             yield from child.descendants((*path, name))
@@ -169,7 +170,7 @@ def _toml_root(tokens: deque[re.Match[str]]) -> Node:
 
 
 def _toml_header(tokens: deque[re.Match[str]], root: Node) -> list[Node]:
-    """Consume a header. Return its table, preceded by all that contain it."""
+    """Consume a TOML table header. Return the tables from the root down to the one that the header names."""
     opening = tokens.popleft()
     is_array = tokens[0][0] == "["
     if is_array:

@@ -73,7 +73,7 @@ async def _choose(
     config: HotConfig[Any], cached: Sequence[Snapshot | None]
 ) -> tuple[list[Stored], LoadedConfig[Any] | Invalid, list[Choice]]:
     layers = config._layers
-    # These objects write nothing, because the background task that stores their reports is never started here.
+    # Creating these report writers has no effect on the store, because their background task is never started here.
     reports = [Reports(config._client, one.key, one.instance.name, None, config._service) for one in layers]
     try:
         await concurrently(*map(Layer.start, layers, reports, cached))

@@ -1,7 +1,7 @@
-"""Lists the living processes that read a key, each with its worst state over all of its layers.
+"""Lists the live processes that read a configuration, each with the worst of its states in the key and its bases.
 
-A process reports next to each of its layers, so the reports are joined here. That also works for a process that
-has stopped reporting.
+A process stores a separate report for the key and for each base, and this module joins them. That also works for a
+process that has stopped reporting.
 """
 
 from __future__ import annotations
@@ -76,7 +76,8 @@ async def read_layer_reports(store: ConfigStore) -> LayerReports:
     reports = []
     for report in read_reports(records or (), refusals, *versions):
         item = stored.get(report.process)
-        # A rejection has no lease, so it outlives the record of a killed process. Such a rejection is left out.
+        # A rejection has no lease, so it remains after the record of a killed process has expired. Leave such a
+        # rejection out.
         is_orphan = item is not None and has_record(item) and records is not None and not report.items
         if not is_orphan:
             reports.append(report if item is None else report._replace(items=(*report.items, item)))
@@ -101,8 +102,8 @@ class ProcessList:
         """Return the processes by service, host and PID, without those whose lease has expired."""
         store = self._store
         own = await read_layer_reports(store)
-        # Read the schema after the records. A process stores its schema first, so the schema then names the layers of
-        # every listed process.
+        # Read the schema after the records. A process stores its schema before its record, so the schema then names the
+        # layers of every listed process.
         related = await read_related(store, (await store._read(None)).schema)
         others = {
             one.key: ConfigStore(store._client, one.key, format=one.format)
@@ -187,6 +188,6 @@ def _join(processes: Sequence[Process], key: str, reports: Sequence[Report]) -> 
         # Match by process alone if a reader ID is missing, as in an older record, or in a rejection without a record.
         same = [one for one in by_process[own.process] if one.reader == own.reader or not (one.reader and own.reader)]
         if same:
-            # A process creates all of its records at its start. So the closest creation revision distinguishes it from
-            # an earlier process with the same PID.
+            # Choose the record that was created closest in time. A process creates all of its records at its start,
+            # which distinguishes it from an earlier process with the same PID.
             process.reports[key] = min(same, key=lambda one: abs(one.created - own.created))

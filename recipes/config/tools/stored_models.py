@@ -102,8 +102,8 @@ async def ignored_fields(
                 by_key.setdefault(fields.key, []).append((schema, fields))
     results = []
     for key, found in by_key.items():
-        # Skip the key if this release's models are already running. Other processes of the service may read it with
-        # other models, whose fields would look dropped.
+        # Skip the key if processes already run this release's models for it. Other processes of the service may read
+        # the key with other models, and their fields would wrongly be reported as dropped.
         if all(schema in models.get(key, StoredModels()).running for schema, _ in found):
             continue
         # A field is lost only if none of the release's configurations reads it.

@@ -1,7 +1,8 @@
 """Copies a document or a model when a write is called, so that the caller's later changes do not reach the store.
 
-It cannot be serialized yet, because that depends on the stored document and runs the model's validators. ``deepcopy``
-does not fit either: a model's private attributes may hold a connection pool, and secrets are recognized by identity.
+The value cannot be serialized at that point, because serializing depends on the stored document and runs the model's
+validators. ``deepcopy`` is unsuitable too: a model's private attributes may hold a connection pool, and secrets are
+recognized by object identity.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ def copy_input(value: Any) -> Any:
     try:
         return _copied(value)
     except RecursionError:
-        # The value contains itself, or is nested too deeply. The write reports that in its own words.
+        # The value contains itself, or is nested too deeply. The write reports that later, with a clearer error.
         return value
 
 
