@@ -13,7 +13,7 @@ WORKERS = "services.workers/"
 """``services.workers/<service>/<instance id>/<lease>``: a leased key for each process that shares a record.
 
 ``services.workers/<service>/<instance id>.status``: the status that an operator has requested for that record. It has
-no lease, and is under this root so that every role that may register covers it.
+no lease. It shares this prefix, so that every role that may register an instance can access it.
 """
 
 _REQUEST_SUFFIX = ".status"

@@ -1,7 +1,8 @@
 """Decides whether a registration may write its record, if several processes use one ID. The newest process wins.
 
-A process that opens or updates its registration *claims* the ID, and replaces any record. When it only restores its
-record, for example after it was frozen for longer than its TTL, it leaves the record of a newer process in place.
+A process that opens or updates its registration *claims* the ID, and replaces any record. A process that only
+re-creates its expired record, for example after it was frozen for longer than its TTL, does not replace the record of a
+newer process.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from recipes.client.types import KeyValue
 
 
 class RecordClaim:
-    """One process's claim to the key of a record."""
+    """Tracks whether this process may write the record of an instance ID."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -29,7 +30,7 @@ class RecordClaim:
         self._is_new = True
 
     async def write(self, key: bytes, lease_id: int, writes: Sequence[Operation]) -> tuple[int, KeyValue | None]:
-        """Apply the writes, unless a newer process has the key. Return the revision, and that process's record."""
+        """Apply the writes, unless a newer process owns the key. Return the revision, and that process's record."""
         # The flag is cleared before the write, so that a call of `renew` during the write is not lost.
         is_new = self._is_new
         self._is_new = False
@@ -49,7 +50,7 @@ class RecordClaim:
             claim = self._client.txn(when=when, then=[Get(key), *writes], otherwise=[Get(key)])
             result = await if_permitted(claim, None)
             if result is None:
-                # A role that may only write cannot see whose record it replaces.
+                # The role may write the key but not read it, so write without checking whose record is replaced.
                 return (await self._client.txn(then=writes)).revision, None
             record = result.range(0).first
             is_foreign = record is not None and record.lease_id not in (0, lease_id)

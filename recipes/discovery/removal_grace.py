@@ -73,13 +73,14 @@ class RemovalGrace:
             change: A change that the mirror reports.
             instance: What the view has for that key.
         """
-        # A change with neither value is a delayed removal from this class, and not from the store. It applies now.
+        # A change with neither an old nor a new value does not come from the store. This class creates it when a grace
+        # period ends, so apply it now.
         if change.old is None and change.new is None:
             return False
         self._forget(change.key)
         if change.new is not None or change.old is None or instance is None:
             return False
-        # The cache file does not store leases, so any record from it may have had one.
+        # The cache file does not store leases, so assume that a record from the cache had a lease.
         is_from_cache = not self._mirror.published_revision
         may_have_expired = instance.status is Status.UP and (change.old.lease != 0 or is_from_cache)
         if not may_have_expired or not self._mirror.was_missed(change):
@@ -108,7 +109,7 @@ class RemovalGrace:
     def _remove_minority(self) -> None:
         self._review = None
         listed = self._listed_keys()
-        # While the view is stale it may not have seen all removals, so the decision is postponed.
+        # Postpone the decision while the view is stale, because it may not have seen all removals.
         if self._mirror.stale_seconds:
             self.review_soon()
         elif 0 < 2 * len(listed) < self._count_available():

@@ -1,4 +1,4 @@
-"""Finds the registered service that a misspelt name probably means."""
+"""Suggests a registered service for a name that may be misspelt."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ LOOKUP_SECONDS = 1.0
 """How long the lookup may delay a call."""
 
 INSTANCES_MAX = 10_000
-"""How many keys the lookup reads."""
+"""The maximum number of instance keys that the lookup reads."""
 
 SIMILARITY_MIN = 0.75
-"""Two swapped letters in a name of four still reach this ratio."""
+"""The minimum similarity for a suggestion. A four-letter name with two letters swapped still reaches it."""
 
 
 async def similar_service(client: Client, name: str) -> str | None:
-    """Return the most similar name that has an instance. This is only advice, so a failed read returns None."""
+    """Return the most similar name of a service with instances. Return None if there is none, or if the read fails."""
     try:
         records = await client.range(
             ROOT, prefix=True, keys_only=True, limit=INSTANCES_MAX, serializable=True, timeout=LOOKUP_SECONDS

@@ -68,7 +68,8 @@ class BlockingConnection(InstanceConnection):
 
     @property
     def is_reusable(self) -> bool:
-        # grpcio polls the channel's state. Between two polls, the channel can connect and become idle again unreported.
+        # grpcio only polls the channel's state, so it can miss that the channel connected and became idle again. A
+        # channel that still looks idle long after the connection attempt began is therefore replaced.
         is_stuck = self.state() is State.IDLE and now() - self.connecting_since > STATE_DELAY_SECONDS_MAX
         return not (self._connectivity.is_lost or is_stuck)
 
