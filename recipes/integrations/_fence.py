@@ -1,8 +1,8 @@
-"""What the fences of SQLAlchemy and Django share.
+"""The fencing logic that the SQLAlchemy and Django integrations share.
 
 The fence's table has a row for each lock or election, with the newest fencing token that the database has seen. A
 transaction stores its holder's token there, which also locks the row until the transaction ends. So a former holder's
-transaction either ends before its successor's begins to read, or finds a larger token.
+transaction either ends before the new holder's transaction reads anything, or finds a larger token and fails.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def store_tokens(held: Fenced, table: str, store: Callable[[str, int], bool]) ->
     """Store the token of each lock that ``held`` stands for, and raise ``SessionLostError`` if one is lost.
 
     Args:
-        store: Takes the id of a row and a token. It locks the row, and returns False if that has a larger token.
+        store: Takes the id of a row and a token. It locks the row, and returns False if the row has a larger token.
     """
     inner = target_of(held) if isinstance(held, BlockingView) else Wrapper.unwrap(held)
     if not (by_name := exclusive_holds(inner)):
@@ -35,7 +35,7 @@ def store_tokens(held: Fenced, table: str, store: Callable[[str, int], bool]) ->
     for name, one in by_name.items():
         one.check()
         is_newest = store(digest(one.session.client.namespace.hex(), name), one.fencing_token)
-        # Check again, because the row may have been locked for a long time.
+        # Check the lock again, because `store` may have waited a long time for the row.
         one.check()
         if not is_newest:
             raise SessionLostError(

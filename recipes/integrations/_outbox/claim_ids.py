@@ -1,4 +1,4 @@
-"""The ids of an inbox's claims. They are digests, which fit every index."""
+"""The ids under which an inbox claims messages and jobs. They are digests, short enough for any database index."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from recipes.pubsub.keys import TopicKeys
 
 
 def job_claim_id(namespace: str, queue: str, job_id: str) -> str:
-    """Return the id of a job's claim. It stays the same if the job's dead letter is renamed."""
+    """Return the id under which an inbox claims a job. It stays the same if the job's dead letter is renamed."""
     return digest(namespace, "queue", queue, original_id(job_id))
 
 
 def debounced_call(job_claim: str, item: QueueItem) -> tuple[str, int] | None:
-    """Return the claim's id and the Unix milliseconds of a debounced job's latest call, or None for any other job.
+    """Return the claim id and the time (Unix ms) of a debounced job's latest call, or None for any other job.
 
-    A further call gives a waiting job new arguments and a new time, but the job keeps its id.
+    Each call needs its own claim id, because a further call changes a waiting job's arguments but not its id.
     """
     if not is_debounced(item.id) or item.enqueued_at is None:
         return None

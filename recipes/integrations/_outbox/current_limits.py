@@ -1,9 +1,9 @@
-"""Chooses the limits with which a row's message is published.
+"""Chooses the retention limits with which the relay publishes a row's message.
 
-A row carries the limits of its writer, because the relay may be a program that declares none. A publish enforces its
-limits, and records them in the store. But if the row has waited, a later release may have raised them since. It is
-unknown which limits are the newest, so such a row deletes nothing that its own limits keep, or the recorded ones, or
-those that the relay's service declares.
+A row carries the topic limits that its writer declared, because the relay may be a program that declares none.
+Publishing enforces those limits and records them in the store. But if the row has waited, a later release may have
+raised the limits since, and it is unknown which are the newest. Such a row therefore uses the most generous of three:
+its own limits, the recorded ones, and those that the relay's service declares.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from recipes.service.internals import declared_limits
 Limit = TypeVar("Limit", int, float)
 
 FRESH_MS = 2_000
-"""A younger row is from a program that still runs, or has only just stopped. This exceeds the relay's longest poll."""
+"""The limits in a row younger than this are trusted as current. It is longer than the relay's longest poll interval."""
 
 
 class CurrentLimits:
-    """The limits for the rows of one relay's term."""
+    """Chooses the topic limits for rows, during one relay's leadership."""
 
     def __init__(self, service: BaseService[Any]) -> None:
         self._service = service
@@ -33,13 +33,13 @@ class CurrentLimits:
         self._recorded: dict[str, TopicLimits | None] = {}
 
     def note_read(self, now_ms: int) -> None:
-        """Begin a batch, which was read at this time on the database's clock."""
+        """Start a new batch of rows. ``now_ms`` is the time of its read, on the database's clock."""
         self._first_read_ms = self._first_read_ms or now_ms
         self._fresh_after_ms = max(self._first_read_ms, now_ms - FRESH_MS)
         self._recorded = {}
 
     async def of(self, topic: str, written: TopicLimits, created_ms: int) -> TopicLimits:
-        """Return the limits for a row, given those of its writer. Only a row that has waited costs a request."""
+        """Return the limits for a row, given those of its writer. Only a row that has waited needs a request."""
         if created_ms > self._fresh_after_ms:
             return written
         if topic not in self._recorded:
@@ -51,21 +51,22 @@ class CurrentLimits:
         return limits
 
     async def _read(self, topic: str) -> TopicLimits | None:
-        """Return the limits that a program has declared and recorded, if this process may read them."""
+        """Return the topic limits that are recorded in the store, or None if there are none or the read is denied."""
         record = await if_permitted(self._service._runtime.client.get(TopicKeys(topic).policy), None)
         policy = RetentionPolicy() if record is None else RetentionPolicy.decode(record.value)
         return TopicLimits(*policy.limits, prefix=policy.prefix) if policy.is_declared else None
 
 
 def _widest(own: TopicLimits, other: TopicLimits) -> TopicLimits:
-    """Return limits that keep every message which either of two keeps."""
+    """Return limits that keep every message that ``own`` or ``other`` would keep."""
     widest = TopicLimits(
         _higher(own.keep_messages, other.keep_messages),
         _higher(own.keep_bytes, other.keep_bytes),
         _higher(own.keep_seconds, other.keep_seconds),
         own.prefix,
     )
-    # The default count deletes no unhandled message, but any declared one does.
+    # The default message count never deletes unhandled messages, whereas a declared count does. So if either side has
+    # the default, do not replace it with a declared count.
     if (_has_default_count(own) or _has_default_count(other)) and not _has_default_count(widest):
         widest = widest._replace(keep_messages=None)
     return other if widest._replace(prefix=other.prefix) == other else widest

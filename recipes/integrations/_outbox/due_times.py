@@ -46,8 +46,8 @@ class DueTimes:
                 await self._compare_clocks()
             due_at = row.created_ms / 1000 + self._servers_ahead + envelope.delay
         elif envelope.due_at:
-            # An older row stores only the due time on its writer's clock, so assume that this process's clock agrees
-            # with the writer's.
+            # An older release stored only the due time on its writer's clock. Convert it by assuming that this
+            # process's clock agrees with the writer's.
             due_at = await servers_now(self._client) + envelope.due_at - time.time()
         else:
             return 0

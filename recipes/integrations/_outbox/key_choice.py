@@ -1,8 +1,9 @@
-"""Chooses the keys of a table that has two spellings, such as ``public.events`` and ``events``.
+"""Chooses the store keys for a table whose name has two spellings, such as ``public.events`` and ``events``.
 
-All processes have to use the same keys, or they would elect two relays. They use those of the name without the schema.
-But older stores have keys and roles only for the name as it was spelled. So a process that names the schema
-keeps the keys of its own spelling if it may not use the others, or if only those keys have been used so far.
+All processes have to use the same keys, or they would elect two relays. They normally use the keys for the name without
+the schema. But older releases created keys and roles only for the name as it was spelled. So a process whose name
+includes the schema keeps the keys for that spelling if its role does not cover the common keys, or if only its own keys
+have been used so far.
 
 On MariaDB, older keys may also be derived from the connection's database, even if the table is in another one. Those
 keys are kept too if they are the only ones in use. Otherwise the table had several relays, which must now become one.
@@ -56,12 +57,12 @@ class KeyChoice:
         return await self.current(identity)
 
     async def _released_keys(self, preferred: OutboxKeys) -> OutboxKeys | None:
-        """Return the keys derived from the connection's database, if the table's relays have used no others."""
+        """Return the keys that older releases derived from the connection's database, if no other keys are in use."""
         if (released_identity := self._table.released_identity) is None:
             return None
         released = OutboxKeys.of(self._name, released_identity)
         reads = [_count_relay_keys(released), _count_relay_keys(preferred)]
-        # Count the keys of all other identities too, but only if the name includes a schema. Without one, other
+        # If the name includes a schema, count the keys of all other identities too. For a name without a schema, other
         # identities belong to the tables of other tenants.
         if "." in self._name:
             base = f"{outbox_base(self._name)}/"

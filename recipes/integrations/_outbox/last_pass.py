@@ -90,8 +90,8 @@ class LastPass:
             return ""
         transfer = await _briefly(self._open_transfer(keys))
 
-        # Relay only as many rows as were counted. Other processes may keep writing, so the table may never become
-        # empty.
+        # Relay only as many rows as the table had at the start. Other processes may keep writing, so it may never
+        # become empty.
         unread = self._left
         while unread > 0:
             if now() >= deadline:

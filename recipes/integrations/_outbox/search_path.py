@@ -1,11 +1,11 @@
-"""Keeps a row out of a tenant's copy of the outbox's table, to which PostgreSQL's ``search_path`` may lead.
+"""Prevents inserts into a tenant's copy of the outbox's table, which PostgreSQL's ``search_path`` may select.
 
 No relay reads such a copy. A transaction can change its ``search_path`` at any time, so each insert has a condition:
-no other schema has a table of this name, or the name leads to a table that was checked. Only if that fails does the
-check cost further statements.
+either no other schema has a table of this name, or the name resolves to a table that was already checked. The check
+needs further statements only if that condition fails.
 
-The check asks the caller's own connection first. Opening another is the last resort, because a pooler such as PgBouncer
-may have none to spare until the caller's transaction ends.
+The check uses the caller's own connection first. It opens another only as a last resort, because a pooler such as
+PgBouncer may have none to spare until the caller's transaction ends.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Query: TypeAlias = Callable[[str], Sequence[Any]]
 
 
 class _FoundTable(NamedTuple):
-    """The table to which the name leads in the caller's transaction.
+    """The table that the outbox's name resolves to in the caller's transaction.
 
     Attributes:
         is_only_one: Whether no other schema has a table of this name.
@@ -39,7 +39,7 @@ class _FoundTable(NamedTuple):
 
 
 class SearchPathCheck:
-    """The check for one table whose name has no schema.
+    """Checks that a table name without a schema resolves to the table that the relay reads.
 
     Args:
         name: The table's name, which needs no quoting.
@@ -54,7 +54,7 @@ class SearchPathCheck:
         self._checked_oid = 0
 
     def condition(self, checked_oid: str) -> str:
-        """Return the condition of an insert, given the placeholder of its parameter."""
+        """Return the SQL condition for an insert. ``checked_oid`` is the placeholder for the checked table's OID."""
         return f"({self._oid} = {checked_oid} OR {self._is_only_one})"
 
     def insert(
@@ -70,7 +70,7 @@ class SearchPathCheck:
             is_own_engine: Whether the caller's connection was opened with the relay's settings.
 
         Raises:
-            SetupError: The name leads to another table than it does for the relay.
+            SetupError: The name resolves to a different table than it does for the relay.
         """
         oid = self._checked_oid
         while not insert_if(oid):
@@ -84,7 +84,7 @@ class SearchPathCheck:
                 self._compare_with_relay(table, query_new_connection)
 
     def _find(self, query: Query) -> _FoundTable:
-        # The outer join returns a row even if the table is younger than the transaction's snapshot.
+        # The outer join returns a row even if the table was created after the transaction's snapshot.
         return _FoundTable._make(
             query(
                 f"SELECT {self._oid}, CAST(CAST(own.relnamespace AS regnamespace) AS text), {self._is_only_one}, "
@@ -107,7 +107,8 @@ class SearchPathCheck:
         )
         if relays_oid == table.oid:
             self._checked_oid = table.oid
-        # A test that rolls back may have created its tables in its transaction. Check those again at the next insert.
+        # Raise only if the new connection can see the caller's table. A test may have created its tables inside its
+        # still open transaction, and such a table is checked again at the next insert.
         elif is_committed:
             raise SetupError(
                 f"the search_path of this transaction leads to the table {table.schema}.{self._name}, which the "

@@ -22,8 +22,8 @@ def declared_service(candidate: object) -> Service | None:
     # Use the alias instead of `isinstance`, because Django's `default_task_backend` is a proxy.
     alias = getattr(candidate, "alias", None)
     if not isinstance(alias, str):
-        # Return before reading Django's settings. They may not be configured, and that error would hide a mistyped
-        # name.
+        # Return before reading Django's settings. They may not be configured, and the resulting error would hide that
+        # the user has mistyped the object's name.
         return None
     backend = backends[alias] if alias in backends.settings else None
     if not isinstance(backend, TaskBackend):

@@ -82,7 +82,8 @@ class EngineFunction:
             NoEngineError: The function has none yet.
         """
         engine = self._call()
-        # In a forked child, replace the pool. The parent may have used this engine without ever calling the function.
+        # In a forked child, replace the engine's connection pool. The parent may have used this engine directly,
+        # without calling the engine function.
         if self._origin.is_parent:
             replace_inherited_pool(engine)
         previous = self._latest
@@ -103,7 +104,8 @@ class EngineFunction:
         return engine if self._is_same_database(run.engines[0], engine) else run.engines[0]
 
     def refresh(self) -> None:
-        # A resource of the service may still create the engine. If none does, the relay reports the missing engine.
+        # Ignore a missing engine, because one of the service's resources may still create it. If none does, the relay
+        # reports that.
         with suppress(NoEngineError):
             self.engine()
 

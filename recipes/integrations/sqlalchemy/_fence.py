@@ -22,7 +22,8 @@ from recipes.integrations.sqlalchemy._transactions import (
 )
 from recipes.locks.transactions.sqlalchemy_hooks import COMMIT_AFTER_LOCK
 
-# The next holder's fence waits for this transaction, which therefore need not commit inside the lock.
+# COMMIT_AFTER_LOCK allows this transaction to commit after the lock is released. That is safe, because the next
+# holder's fence waits for the transaction.
 _OPTIONS = {COMMIT_AFTER_LOCK: True, "preserve_rowcount": True}
 
 
@@ -50,7 +51,7 @@ class Fence:
         )
 
     def __call__(self, session: Transaction, held: Fenced) -> None:
-        """Wait for the open transaction of any earlier holder, and shut it out. Call this before the first read.
+        """Wait for any earlier holder's open transaction, and reject its later ones. Call this before the first read.
 
         Args:
             session: A session or a connection.
@@ -89,7 +90,7 @@ class AsyncFence:
         self._fence = Fence(metadata, table=table)
 
     async def __call__(self, session: AsyncTransaction, held: Fenced) -> None:
-        """Wait for the open transaction of any earlier holder, and shut it out. Call this before the first read."""
+        """Wait for any earlier holder's open transaction, and reject its later ones. Call this before any read."""
         if isinstance(session, async_scoped_session):
             session = session()
         if not isinstance(session, AsyncSession | AsyncConnection):
@@ -106,7 +107,8 @@ def _store(connection: Connection, table: Table, row: str, token: int) -> bool:
         insert = (postgresql.insert if connection.dialect.name == "postgresql" else sqlite.insert)(table)
         upsert = insert.on_conflict_do_update(index_elements=[table.c.id], set_={"token": token}, where=is_not_newer)
         return connection.execute(upsert.values(id=row, token=token), execution_options=_OPTIONS).rowcount == 1
-    # Insert first. An update of a missing row would lock a gap, on which the first holders of two names deadlock.
+    # Insert first. An UPDATE of a missing row would take a gap lock, and the first holders of two different locks could
+    # then deadlock.
     add = mysql.insert(table).on_duplicate_key_update(token=func.greatest(table.c.token, token))
     connection.execute(add.values(id=row, token=token), execution_options=_OPTIONS)
     stored = table.select().where(table.c.id == row, is_not_newer).with_for_update()

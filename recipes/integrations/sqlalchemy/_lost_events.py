@@ -52,7 +52,8 @@ def warn_if_never_committed(session: Session, row: Row) -> None:
     if transaction is None or transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
         return
     if any(isinstance(bind, Connection) for bind in (session.bind, *binds_of(session).values())):
-        # The session is bound to a connection, whose owner can commit without the session.
+        # Do not watch a session that is bound to a connection, because the connection's owner can commit without the
+        # session.
         return
     if session not in _watches:
         _watches[session] = _Watch(session)

@@ -63,7 +63,7 @@ def borrow_connection(engine: Engine) -> Iterator[Connection]:
 
 
 def query_new_connection(engine: Engine, query: str) -> Sequence[Any]:
-    """Return the row of a query on a connection that is opened for it, with the engine's settings and listeners."""
+    """Run a query on a new connection outside the pool, with the engine's settings and listeners. Return its row."""
 
     def run() -> Sequence[Any]:
         pool = engine.pool.recreate()
@@ -73,7 +73,7 @@ def query_new_connection(engine: Engine, query: str) -> Sequence[Any]:
         finally:
             pool.dispose()
 
-    # A listener may take the tenant from a context variable, which background work does not have.
+    # Run in an empty context, as the relay does, because an event listener may select a tenant from a context variable.
     return Context().run(run)
 
 

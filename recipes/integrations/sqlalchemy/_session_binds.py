@@ -91,7 +91,8 @@ def _bind_for_insert(session: Session, table: Table) -> Bind:
         with as_in_flush(session):
             return session.get_bind(clause=table.insert())
     except (AttributeError, KeyError):
-        # Retry as a plain statement. A real flush always passes a mapper, so a custom get_bind may fail without one.
+        # Ask again as for a plain statement, outside a flush. A real flush always passes a mapper, so a custom get_bind
+        # may fail in a flush without one.
         return session.get_bind(clause=table.insert())
 
 
@@ -121,5 +122,5 @@ def location_of(bind: Bind, table: Table) -> str:
 
 
 def location_in(bind: Bind, schema: str | None) -> str:
-    """Return a name for a schema in the database of an engine or a connection."""
+    """Return a description of a schema in the database of an engine or a connection, for comparisons and messages."""
     return f"{address_of(bind.engine)} (schema {schema})" if schema else address_of(bind.engine)

@@ -1,7 +1,8 @@
 """Tornado's WebSocket protocol, changed so that the close code of a failed callback reaches the browser.
 
-Tornado drops the connection after an exception. With unread messages that is a reset, for which a browser reports 1006.
-Tornado 6.5 also takes a ``ValueError`` of an async callback for a bad handshake, and sends no code at all.
+Tornado drops the connection after an exception. If messages are unread, that causes a TCP reset, which a browser
+reports as 1006. Tornado 6.5 also mistakes a ``ValueError`` from an async callback for a bad handshake, and sends no
+close code at all.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ INTERNAL_ERROR = 1011
 
 
 class ClosingProtocol(WebSocketProtocol13):
-    """After an exception in a callback, it discards further messages and completes the closing handshake.
+    """A protocol that discards further messages and completes the closing handshake after a callback has raised.
 
     Tornado gives the browser five seconds to answer a close frame.
     """

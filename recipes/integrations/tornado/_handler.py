@@ -11,21 +11,21 @@ from tornado.web import RequestHandler
 from recipes.errors import http_status
 
 RETRY_AFTER_SECONDS = 5
-"""The ``Retry-After`` header of a failure that the client can retry."""
+"""The value of the ``Retry-After`` header for a failure that the client can retry."""
 
 
 class ServiceHandler(RequestHandler):
     """A ``RequestHandler`` that responds with 503, 409 or 429 where :func:`~recipes.errors.http_status` says so.
 
-    Such a response has the header ``Retry-After: 5``, and its exception is logged as a one-line warning, so alert on
-    the statuses. Any other exception keeps its 500 and its traceback. The body comes from ``write_error``, which shows
-    an exception's text only in Tornado's debug mode.
+    Such a response has the header ``Retry-After: 5``, and its exception is logged as a one-line warning, so base your
+    alerts on the status codes. Any other exception keeps its 500 and its traceback. The body comes from
+    ``write_error``, which shows an exception's text only in Tornado's debug mode.
     """
 
     __can_retry = False
 
     def clear(self) -> None:
-        """Reset the response. ``send_error`` calls this before ``write_error``, which can change the header."""
+        """Reset the response, and add ``Retry-After`` if it applies. ``write_error`` can still override it."""
         super().clear()
         if self.__can_retry:
             self.set_header("Retry-After", RETRY_AFTER_SECONDS)

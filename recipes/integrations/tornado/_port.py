@@ -1,4 +1,4 @@
-"""The port of ``serve``. It is bound first, so that an error comes early, but listens only once the process can serve.
+"""The port of ``serve``. It is bound early to detect errors, but listens only once the process can serve.
 
 A listening port looks ready to load balancers and probes, even while nothing accepts its connections.
 """
@@ -33,12 +33,12 @@ def listen(service: str, sockets: Sequence[socket.socket]) -> None:
 
 
 def _not_listening(listener: socket.socket) -> socket.socket:
-    """Replace a socket with one that is only bound. Tornado chooses the addresses well, but always listens."""
+    """Replace a listening socket with one that is only bound, because Tornado's ``bind_sockets`` always listens."""
     with listener:
         address = listener.getsockname()
     bound = socket.socket(listener.family)
     try:
-        # These are Tornado's options. On Windows, SO_REUSEADDR would let two programs listen on one port.
+        # Set the same options as Tornado. On Windows, SO_REUSEADDR would let two programs listen on one port.
         if os.name != "nt":
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if bound.family == socket.AF_INET6:

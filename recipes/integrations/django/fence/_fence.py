@@ -16,7 +16,7 @@ _INSERT = f"INSERT INTO {TABLE} (id, token) VALUES (%s, %s)"
 
 
 def fence(held: Fenced, *, using: str = DEFAULT_DB_ALIAS) -> None:
-    """Wait for the open transaction of any earlier holder, and shut it out. Call this before the first read.
+    """Wait for any earlier holder's open transaction, and reject its later ones. Call this before the first read.
 
     Args:
         held: The handle of a lock, a ``MultiLock``, a write lock or a leadership.

@@ -1,4 +1,4 @@
-"""The installed app with the table of the fence."""
+"""The Django app that provides the fence's table."""
 
 from django.apps import AppConfig
 

@@ -6,13 +6,13 @@ from django.db import migrations, models
 
 
 def use_row_locks(_apps: object, schema_editor: Any) -> None:
-    """A server's default storage engine may be one without transactions."""
+    """Switch the table to InnoDB on MySQL and MariaDB, whose default storage engine may lack transactions."""
     if schema_editor.connection.vendor == "mysql":
         schema_editor.execute("ALTER TABLE kvserver_fence ENGINE=InnoDB")
 
 
 class Migration(migrations.Migration):  # type: ignore[misc]
-    """Adds a table, and changes none."""
+    """Creates the fence's table. It changes no existing table."""
 
     initial = True
 

@@ -6,7 +6,7 @@ from django.db import migrations, models
 
 
 class CreateTransactionalModel(migrations.CreateModel):  # type: ignore[misc]
-    """Uses InnoDB on MariaDB, whose default storage engine may be one without transactions."""
+    """A ``CreateModel`` that selects InnoDB on MariaDB, whose default storage engine may lack transactions."""
 
     def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
         """Create the table."""

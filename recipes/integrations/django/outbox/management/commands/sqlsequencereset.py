@@ -1,4 +1,4 @@
-"""``manage.py sqlsequencereset``, with a statement for the outbox's table that allows for its kept rows."""
+"""Overrides ``manage.py sqlsequencereset``, because Django's statement fails on the outbox's negative keys."""
 
 from typing import Any
 
@@ -10,7 +10,7 @@ from recipes.integrations.django.outbox.models import ADVANCE_SEQUENCE
 
 
 class Command(sqlsequencereset.Command):  # type: ignore[misc]
-    """Django's own command, for every other app."""
+    """Django's command, with a special statement for the outbox's app."""
 
     def handle_app_config(self, app_config: Any, **options: Any) -> Any:
         """Return the statements for one app."""
