@@ -1,4 +1,4 @@
-"""Serves a Tornado or an ASGI application on a free local port, and runs its service meanwhile."""
+"""Serves a Tornado or an ASGI application on a free local port, and runs its service at the same time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ App: TypeAlias = HTTPServerConnectionDelegate | Callable[[Any, Any, Any], Awaita
 POLL_SECONDS = 0.01
 
 SHUTDOWN_SECONDS = 5
-"""How long the requests in flight may delay the end of an ASGI server."""
+"""How long an ASGI server waits for the requests in flight when it shuts down."""
 
 
 @asynccontextmanager

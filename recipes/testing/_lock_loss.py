@@ -21,7 +21,8 @@ async def lose_lock(client: Client, name: str) -> None:
     async with TimeLimit(WAIT_SECONDS, lambda limit: f"this process did not hold the lock {name!r} within {limit}"):
         while True:
             held = held_under(prefix) | held_under(prefix + queue_prefix(PERMITS))
-            # A key is missing if an earlier test has left a holder behind, on another store.
+            # Count only the holders whose keys existed. An earlier test may have left a holder behind whose key is in
+            # another store.
             taken = [held[key] for key in held if await client.delete(key.removeprefix(client.namespace))]
             if taken:
                 break

@@ -43,7 +43,7 @@ _NAMESPACE = pytest.StashKey[str]()
 
 @pytest.fixture(autouse=True)
 def _kv_without_namespace(request: pytest.FixtureRequest) -> None:
-    """Hide the shell's namespace from a test with a shared node, where it would make a service refuse to connect."""
+    """Clear ``KVCTL_NAMESPACE`` for a test with a shared node, because a service would refuse to connect with it."""
     if os.environ.get("KVCTL_NAMESPACE") and {"kv_node", "kv_cluster"} & set(request.fixturenames):
         request.getfixturevalue("monkeypatch").setenv("KVCTL_NAMESPACE", "")
 
@@ -84,7 +84,8 @@ def kv_env(monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedNode]:
     """An empty node, configured in the environment so that child processes use it too. Existing settings are hidden."""
     for variable in [name for name in os.environ if name.startswith(PREFIXES)]:
         monkeypatch.delenv(variable)
-    # Each test gets its own node, because the environment cannot specify a namespace that would isolate it.
+    # Start a separate node for each test, because the environment cannot specify a namespace that would isolate the
+    # test on a shared node.
     with EmbeddedNode() as node:
         monkeypatch.setenv("ETCDCTL_ENDPOINTS", node.endpoint)
         monkeypatch.setenv("ETCDCTL_COMMAND_TIMEOUT", "30s")
@@ -108,7 +109,8 @@ def kv_service(kv_env: EmbeddedNode, request: pytest.FixtureRequest) -> Iterator
                 )
             harness = ServiceHarness(service, kv_env.endpoint, workers, cleanup)
             if isinstance(service, BlockingService):
-                # An application factory typically starts a blocking service, and nothing else would stop it.
+                # Stop a blocking service when the test ends. An application factory typically starts it, and nothing
+                # else would stop it.
                 cleanup.callback(service.stop)
             return harness
 

@@ -93,7 +93,8 @@ class CountedCall:
         self._shared = f"{self._prefix}shared.{int.from_bytes(digest) % SHARED_WINDOWS}"
         self._mark = secrets.token_hex(6).encode()
         self._attempts = 0
-        # This is the lease of the latest attempt, or 0 once that attempt has been fenced.
+        # This is the lease of the latest attempt, or 0 once that attempt has been fenced, so that it can no longer take
+        # effect.
         self._lease_id = 0
         self.is_sharing = False
 
@@ -128,8 +129,8 @@ class CountedCall:
         else:
             opened = f"{self._prefix}opened.{math.floor(time // self._per * self._per * 1000)}"
             if_room = Txn([Version(opened) < capacity, is_unfenced], [*opening, Put(opened, "", lease_id)])
-            # Open no window for this key while its shared window is open, because the key may already have calls
-            # counted there.
+            # Do not open a separate window for this key while the shared window that it hashes to is open, because the
+            # key may already have calls counted there.
             opening = [Txn([Value(f"{self._shared}.first") > _encode_time(time)], [], [if_room])]
         result = await self._client.txn([is_open], [add], opening, timeout=seconds_until(deadline))
         while result.responses and isinstance(result.responses[0], TxnResult):
