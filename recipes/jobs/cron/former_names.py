@@ -1,15 +1,15 @@
-"""Finds the run that a job has made under another name, so that a rolled-back rename does not repeat it.
+"""Finds a run that a job has made under another name, so that rolling back a rename does not repeat the run.
 
-A service names its jobs after their functions. When the old name returns, its history shows a missed run. That run was
-made under another name if all of this holds for another job of the service:
+A service names its jobs after their functions. When a rollback brings the old name back, its history shows a missed
+run. That run was made under another name if all of this holds for another job of the service:
 
-- This process does not declare it.
+- This process does not declare that other job.
 - Its latest run is for that time, and for the same schedule.
-- It did not run beside this job at this job's latest time, as the job of another program with the same service name
-  would have.
+- It did not also run at this job's latest time. If it did, it belongs to another program with the same service name.
 
-If more jobs lack the run than there are such runs, one of them was dropped and not renamed, so they all catch up.
-A job that was replaced by an unrelated one still looks renamed. Not running is the lesser harm, and is logged.
+If more jobs have missed the time than there are such runs, one job was dropped and not renamed. It is unknown which, so
+they all catch up. A job that was replaced by an unrelated one still looks renamed, and its run is skipped with a log
+message, because that is less harmful than a repeat.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from recipes.jobs.cron.missed_runs import MISSED
 logger = get_logger(__name__)
 
 _returning: WeakKeyDictionary[Client, dict[tuple[str, str], tuple[str, int]]] = WeakKeyDictionary()
-"""By service and schedule: the latest time that seemed to be missed, and by how many jobs. Those jobs share it."""
+"""For each service and schedule, the latest time that seemed to be missed, and how many jobs missed it."""
 
 
 @dataclass(frozen=True, slots=True)
 class FormerRun:
-    """A run under another name.
+    """A run that was made under another job name.
 
     Attributes:
         job: That name.
@@ -45,7 +45,7 @@ class FormerRun:
 
 
 class FormerNames:
-    """The jobs of a service that this process does not declare.
+    """Looks for runs of a service's jobs that this process does not declare, and that may be renamed jobs.
 
     Args:
         client: The client.
@@ -81,7 +81,7 @@ class FormerNames:
         return runs[0] if len(runs) >= returning else None
 
     def _count_returning(self, job: str, time: str, owner_suffix: str, have_run: Collection[str]) -> int:
-        """Return how many jobs with this schedule lacked the run, before this process caught up on any of them."""
+        """Return how many jobs with this schedule had missed the time, before this process caught up on any of them."""
         counts = _returning.setdefault(self._client, {})
         key = self._prefix, owner_suffix
         if key not in counts or counts[key][0] != time:
@@ -90,7 +90,8 @@ class FormerNames:
         return counts[key][1]
 
     def _is_former_name(self, job: str) -> bool:
-        # A name with a further dot belongs to another service, whose name starts with this one's.
+        # If the rest of the name has another dot, the job belongs to another service, such as "shop.eu" for the service
+        # "shop".
         return job.removeprefix(self._prefix).isidentifier() and job not in self._declared()
 
     async def _ran_beside(self, job: str, other: str) -> bool:
@@ -99,7 +100,8 @@ class FormerNames:
             return False
         owner, _ = await self._read_run(job, last.text)
         other_owner, _ = await self._read_run(other, last.text)
-        # Equal owners mean one run, which was recorded under both names after an earlier rollback.
+        # If both records have the same owner, they describe a single run, which an earlier rollback recorded under both
+        # names.
         return other_owner not in ("", owner)
 
     async def _read_run(self, job: str, time: str) -> tuple[str, str]:

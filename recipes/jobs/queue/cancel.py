@@ -48,7 +48,7 @@ class CancelResult(StrEnum):
 
 
 async def cancel_job(store: QueueStore, job_id: str | int | UUID, *, created: int | None = None) -> CancelResult:
-    """Cancel a waiting or running job. With ``created``, find it only while its key has that create revision.
+    """Cancel a waiting or running job. If ``created`` is given, the job's key must have that create revision.
 
     Raises:
         OutcomeUnknownError: The job may have been cancelled.
@@ -57,8 +57,8 @@ async def cancel_job(store: QueueStore, job_id: str | int | UUID, *, created: in
     has_failed = False
     while True:
         job = await find_job(store, job_id)
-        # An earlier txn whose response was lost may have arrived late and cancelled the job after all, so look for its
-        # receipt. Its conditions can become true again when a claim is created and then deleted.
+        # Look for the receipt of an earlier txn whose response was lost. That txn may have arrived late and cancelled
+        # the job after all, because its conditions become true again when a claim is created and then deleted.
         if has_failed and (stored := await store.client.get(receipt)) is not None:
             return CancelResult(stored.text)
         if job is None or created not in (None, job.item.create_revision):

@@ -63,8 +63,8 @@ class Candidates:
         self._is_contended = False
         self._won_at = 0  # the revision of this consumer's last claims
         self._losses = 0
-        # Until this time, assume that other consumers compete for the queue. One scan cannot rule that out, because it
-        # does not show claims that are in flight.
+        # Until this time, assume that other consumers compete for the queue. A single scan without their claims proves
+        # nothing, because it does not show claims that are in flight.
         self._shared_until = 0.0
 
     @property
@@ -127,7 +127,8 @@ class Candidates:
         if self._has_random_spares:
             rest = self.free[wanted : self._choices(wanted)]
             links = min(LINKS_MAX, CANDIDATES_MAX // wanted)
-            # All spare candidates have the same priority, so that none overtakes a more urgent item that stays free.
+            # Choose only spare candidates of the same priority, so that none is claimed while a more urgent item stays
+            # free.
             spares = [place for place in rest if place.priority == rest[0].priority]
             chosen += sorted(random.sample(spares, min(len(spares), wanted * (links - 1))))
         else:

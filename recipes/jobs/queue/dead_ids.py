@@ -1,8 +1,9 @@
-"""Lets a new job take the id of a dead letter, which gets the id ``<id>~<digest of its payload>`` instead.
+"""Lets a new job reuse the id of a dead letter, by renaming the dead letter to ``<id>~<digest of its payload>``.
 
-A job with the payload of such a letter is a retry of it. The letter is deleted when that job takes the id from a dead
-letter, or is dead-lettered itself. So an id has at most one letter for each payload. Otherwise a program that keeps
-enqueuing a failing job would pile up copies, and retrying them would run that job many times.
+A new job with the same id and payload as a renamed dead letter counts as a retry of it. The renamed letter is deleted
+when that job takes the id from a dead letter, or is dead-lettered itself. So an id has at most one dead letter for each
+payload. Otherwise a program that keeps enqueuing a failing job would pile up copies, and retrying them would run that
+job many times.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ def original_id(item_id: str) -> str:
 
 
 async def free_ids(store: QueueStore, values: Mapping[str, bytes], timeout: float) -> Sequence[Operation] | None:
-    """Rename the dead letters that have some of these ids, unless an unfinished item has any of them.
+    """Rename the dead letters that have any of these ids. Do nothing if an unfinished item has one of the ids.
 
     Args:
         values: The new payload for each id.
@@ -59,7 +60,7 @@ async def free_ids(store: QueueStore, values: Mapping[str, bytes], timeout: floa
 
 
 def delete_copy(store: QueueStore, dead_key: str, value: bytes) -> list[Operation]:
-    """Return the operations that delete the letter with this payload that was renamed from a key, if there is one."""
+    """Return operations that delete the renamed dead letter for ``dead_key`` and this payload, if one exists."""
     # A dead letter with a generated id is never renamed, because no other job can take that id.
     if origin_of(id_in(dead_key)) is not None:
         return []
@@ -68,7 +69,10 @@ def delete_copy(store: QueueStore, dead_key: str, value: bytes) -> list[Operatio
 
 
 def _may_be_dead(tries: Tries) -> bool:
-    """A record that was written on a full store, or by an early release, does not name its item's place."""
+    """Return whether an attempt record may belong to a dead letter.
+
+    A record that was written on a full store, or by an early release, does not say where its item is.
+    """
     return tries.place.startswith(DEAD) if tries.place else tries.count > 0
 
 
@@ -81,13 +85,17 @@ async def _dead_letter(store: QueueStore, item_id: str, timeout: float) -> KeyVa
 
 
 def _key_aside(key: str, value: bytes) -> str:
-    """Return the new key of a dead letter. The digest includes the priority, because an id has only one record."""
+    """Return the key to which a dead letter is renamed.
+
+    The digest includes the priority, because letters with different priorities cannot share an id and its attempt
+    record.
+    """
     priority = key.split("/")[-2]
     return f"{key}{SET_ASIDE}{blake2b(priority.encode() + value, digest_size=DIGEST_BYTES).hexdigest()}"
 
 
 async def _set_aside(store: QueueStore, letter: KeyValue, tries: Tries, timeout: float) -> None:
-    """Rename a letter unless it has changed. If an earlier copy has been retried and is unfinished, that suffices."""
+    """Rename a dead letter, unless it has changed. If an item with the new id exists, just delete the letter."""
     key = _key_aside(letter.key, letter.value)
     record_key = store.tries_key(id_in(key))
     lease = letter.lease_id or None

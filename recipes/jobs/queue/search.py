@@ -1,8 +1,8 @@
 """Finds a queue item by id.
 
 Keys sort in delivery order, so an id alone is not a key. A generated id encodes the item's first key, and the attempt
-record names any other. A scan is needed only for an item whose record is too old to name its key, that has a custom id
-and no headers, or that failed on a full store, which may keep no record.
+record names any other. A scan is needed only if the record does not name the key: if an older release wrote it, if the
+item has a custom id and no headers, or if the item failed while the store was too full to keep a record.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Search:
         return item
 
     async def _legacy_record(self) -> KeyValue | None:
-        """Return the legacy record of an id that is an enum member, if there is one."""
+        """If the id is an enum member, return the attempt record that an older release stored for it, if any."""
         if self._legacy_key is None:
             return None
         record = (await self._store.client.range(self._legacy_key, revision=self.revision, timeout=self._timeout)).first

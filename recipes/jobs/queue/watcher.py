@@ -47,8 +47,8 @@ class QueueWatcher(WatchSink):
             while True:
                 session.check()
                 self._changed.clear()
-                # Clear the flag before the scan. If the scan finds the queue resumed, an item that arrives just after
-                # it must not be ignored.
+                # Clear `_is_paused` before the scan. If the scan finds that the queue was resumed, an item that arrives
+                # just after the scan must not be ignored.
                 self._is_paused = False
                 scan = await read()
                 self._is_paused = scan.is_paused
