@@ -1,4 +1,4 @@
-"""How the library lives in the application's process: event loops, threads, forks, exit, logging and user code.
+"""How the library runs inside the application's process: event loops, threads, forks, exit, logging and user code.
 
 Nothing here depends on a client. Start with ``lifecycle.py``.
 """

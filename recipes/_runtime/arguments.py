@@ -29,7 +29,7 @@ UNIQUE_BYTES = 4
 """Random bytes that make owner names unique within a process."""
 
 ID_BYTES_MAX = 4096
-"""The maximum length of an id. A claim repeats it eight times, and a trim or a group's progress lists a hundred."""
+"""The maximum length of an id. One request may contain an id eight times (a claim), or a hundred ids (a trim)."""
 
 
 def whole_number(name: str, value: int, *, least: int = 1, most: int | None = None) -> int:
@@ -162,7 +162,8 @@ def plain_name(what: str, name: str, *, rejects_enum: bool = True) -> str:
     Such names cannot nest, so the keys of "mail" never overlap those of "mail/urgent".
 
     Args:
-        rejects_enum: Whether to reject an enum member with two spellings. Pass False if the keys contain its value.
+        rejects_enum: Whether to reject an enum member whose ``str()`` differs from its value. Pass False if the keys
+            always use the value.
 
     Raises:
         TypeError: the name is not a string.

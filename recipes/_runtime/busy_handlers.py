@@ -86,7 +86,7 @@ class _Backlog:
     def handle(self, record: logging.LogRecord) -> None:
         """Pass a record to the handler, now or once the handler is free."""
         if self._has_standard_handle:
-            # As in `logging.Handler.handle`, the filters run without the handler's lock, because a filter may wait for
+            # As in `logging.Handler.handle`, run the filters without the handler's lock, because a filter may wait for
             # a thread that is logging.
             try:
                 result = self._handler.filter(record)
@@ -136,7 +136,7 @@ class _Backlog:
             return False
         self._busy.running += 1
         try:
-            # A finalizer may have logged meanwhile, which emits the waiting records and can leave none.
+            # A finalizer may have logged in the meantime, which emits the waiting records, so there may be none left.
             if self.records:
                 context, record = self.records.popleft()
                 context.run(self._emit, record)
@@ -157,8 +157,8 @@ class _Backlog:
             else:
                 self._handler.handle(record)
         except Exception:
-            # A handler's error, such as a refused blocking call, must not abort the code that logs, which may be
-            # renewing a lease.
+            # Catch a handler's error, such as a refused blocking call, because it must not abort the code that logs.
+            # That code may be renewing a lease.
             self._handler.handleError(record)
 
     def _end(self) -> None:

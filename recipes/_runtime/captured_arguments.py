@@ -1,7 +1,7 @@
 """Makes an async method use its arguments as they were when it was called.
 
 A coroutine starts only when it is awaited, and may then continue on the background loop. By then, a caller that
-collects several calls for ``asyncio.gather`` may have put the next value into the same dict.
+collects several calls for ``asyncio.gather`` may have modified the dict that it passed, to reuse it for the next call.
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ _IMMUTABLE = (bytes, str, type(None))
 
 
 def captures(**copiers: Callable[[Any], object]) -> Callable[[F], F]:
-    """Pass the named arguments of an ``async def`` method through their functions before its coroutine is created.
+    """Decorate an ``async def`` method so that the named arguments are copied when it is called, not when awaited.
 
-    The function for a ``**`` parameter gets each keyword argument.
+    Each keyword names a parameter and its copy function. For a ``**`` parameter, the function is applied to each
+    keyword argument.
 
-    Hot: every put and publish runs the wrapper, so it makes no further call for an immutable argument.
+    This is a hot path: every put and publish runs the wrapper, so it makes no further call for an immutable argument.
     """
 
     def decorate(method: F) -> F:
@@ -57,7 +58,7 @@ def captures(**copiers: Callable[[Any], object]) -> Callable[[F], F]:
 
 
 def each(serialize: Callable[[Any], bytes]) -> Callable[[Any], object]:
-    """Return a function that serializes a batch. Anything but a collection is left for the method to reject."""
+    """Return a function that serializes each item of a batch. It leaves a non-collection for the method to reject."""
 
     def serialize_batch(values: Any) -> object:
         if type(values) is list or _is_batch(values):

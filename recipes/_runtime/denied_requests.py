@@ -1,4 +1,4 @@
-"""Continues without the result of a request that the user's role does not permit."""
+"""Lets code continue without the result of a request that the user's role does not permit."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class IfPermitted:
 
 
 async def if_permitted(request: Awaitable[T], default: T) -> T:
-    """Return the result of a request, or the default if it is denied. This is the block as an expression."""
+    """Return the result of a request, or ``default`` if the request is denied."""
     with IfPermitted():
         return await request
     return default

@@ -1,4 +1,4 @@
-"""Members of a ``(str, Enum)`` class as names, headers and ids.
+"""Handles members of a ``(str, Enum)`` class that are used as names, headers or ids.
 
 Such a member has two spellings. ``str()`` and f-strings give ``Topics.ORDERS``, whereas concatenation, ``encode()`` and
 JSON give its value, ``orders``. Headers and ids use the value. As a name it is rejected: released versions have stored
@@ -16,7 +16,7 @@ def plain_text(text: str) -> str:
 
 
 def check_one_spelling(what: str, name: str) -> None:
-    """Raise ``TypeError`` if a name is an enum member with two spellings. A ``StrEnum`` member has only one.
+    """Raise ``TypeError`` if a name is an enum member whose ``str()`` differs from its value, unlike a ``StrEnum``.
 
     Args:
         what: The name's role, such as "topic name".

@@ -73,7 +73,7 @@ def for_recipe(logger: logging.Logger, recipe: str) -> logging.Logger:
 
 
 class _RecipeView(logging.Logger):
-    """Acts as if the recipe's logger stood right below ``recipes`` among a logger's ancestors.
+    """A view of a logger that also has a recipe's logger among its ancestors, directly below ``recipes``.
 
     A logger has one parent, but a record may belong to two, such as ``recipes.functions`` and ``recipes.jobs``.
     """

@@ -76,7 +76,7 @@ def _serialized_fields(kind: type) -> tuple[str, ...] | None:
 def load_expired_fields(payload: object) -> bool:
     """Load the fields that a flush has expired, and return whether the payload must be serialized again.
 
-    Call this after serializing it, because a serializer may load them.
+    Call this after serializing it, because a serializer may load the fields itself.
 
     Raises:
         ValueError: All fields of one of its objects are expired, or some are and cannot be loaded.

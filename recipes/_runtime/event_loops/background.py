@@ -181,8 +181,8 @@ def background_loop() -> asyncio.AbstractEventLoop:
     started = _background.started
     if started is not None:
         return started[0]
-    # Start the lease loop now too. The first lock may be taken in an atexit handler, which can no longer start a
-    # thread.
+    # Start the lease loop now too, because the first lock may be taken in an atexit handler, which can no longer start
+    # a thread.
     _leases.loop()
     return _background.loop()
 
@@ -214,8 +214,8 @@ def post_after_fork(function: Callable[[], object]) -> None:
         background_loop().call_soon_threadsafe(call_after_hooks)
 
     if uses_gevent():
-        # gevent's subprocess module runs the fork hooks too. Its child never yields before exec, so starting from a
-        # greenlet avoids a thread in that child.
+        # Start from a greenlet. gevent's subprocess module also runs the fork hooks, but its child never yields before
+        # exec, so no thread is started there.
         sys.modules["gevent"].spawn(start)
     else:
         start()
@@ -234,7 +234,8 @@ def post(function: Callable[[T], object], argument: T) -> None:
             started[0].call_soon_threadsafe(function, argument)
         except RuntimeError:
             if not started[0].is_closed():
-                # The loop is open, so the error came from a signal handler of the application.
+                # The loop is open, so the RuntimeError is not about a closed loop. It came from one of the
+                # application's signal handlers.
                 raise
             logger.debug("the background loop has stopped")
 

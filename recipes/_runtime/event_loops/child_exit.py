@@ -83,7 +83,7 @@ def _shut_down_executors() -> None:
 
 def _unblock_threads() -> None:
     """Run the remaining finalizers and terminate the daemon processes, since a thread may be waiting for either."""
-    # If no thread is left to wait for, skip this, so that the exit hooks can still use multiprocessing's managers and
+    # Skip this if no thread is left to wait for, so that the exit hooks can still use multiprocessing's managers and
     # queues.
     if not _has_threads():
         return

@@ -32,7 +32,7 @@ EXPIRY_MARGIN_SECONDS = 0.25
 POLL_SECONDS = 0.005
 
 _running: set[object] = set()
-"""A token for each running call."""
+"""Holds one placeholder object for each call that is running."""
 
 _is_waiting = False
 
@@ -76,8 +76,8 @@ class _AfterExitHooks:
         """Do nothing, because other hooks may follow."""
 
     def __del__(self) -> None:
-        # Python code can also run or drop the atexit hooks, as a child of multiprocessing does. No finalization follows
-        # then, so there is no need to wait. The interpreter itself drops them only after the main thread has ended.
+        # Wait only if the interpreter is finalizing, which happens after the main thread has ended. Python code can
+        # also run or drop the atexit hooks, as a child of multiprocessing does, but no finalization follows then.
         if not threading.main_thread().is_alive() and not is_fork_unnoticed():
             _wait_for_calls()
 

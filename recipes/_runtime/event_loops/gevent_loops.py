@@ -88,8 +88,8 @@ def spawn_resumable(target: Callable[[], object], name: str) -> None:
             else:
                 return
 
-    # A pending signal is handled at a new greenlet's first instruction, before any `try`. So the generator is advanced
-    # into its `try` block here, and the greenlet only resumes it.
+    # Python handles a pending signal at a new greenlet's first instruction, before any `try` can catch the exception.
+    # So advance the generator into its `try` block here, and let the greenlet only resume it.
     supervisor = supervise()
     next(supervisor)
     spawn(next, supervisor, None)
@@ -111,8 +111,8 @@ class GreenletLatch:
     """
 
     def __init__(self) -> None:
-        # Create this thread's hub before a loop's thread gets work that needs a hub too. Two threads that create their
-        # first hubs concurrently can deadlock in gevent's imports.
+        # Create this thread's gevent hub now, before an event loop's thread needs a hub too. Two threads that create
+        # their first hubs concurrently can deadlock in gevent's imports.
         gevent.get_hub()
         self._signals: SimpleQueue[None] = _NativeQueue()
         self._waiting: tuple[Hub, Waiter] | None = None

@@ -75,8 +75,8 @@ def sweep_at_end(loop: asyncio.AbstractEventLoop) -> object:
         sweeper = _sweeper()
         _sweepers[loop] = sweeper
         hooks = sys.get_asyncgen_hooks()
-        # Give the generator a finalizer that does nothing, so that its garbage collection is not taken for a loop
-        # shutdown.
+        # Give the generator a finalizer that does nothing, so that its garbage collection is not mistaken for the
+        # loop's shutdown.
         sys.set_asyncgen_hooks(finalizer=lambda _: None)
         try:
             with suppress(StopIteration):

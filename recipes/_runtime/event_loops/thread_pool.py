@@ -117,7 +117,8 @@ class _Worker:
 
     def serve(self) -> None:
         self.waits_in_secondary_hub = has_secondary_hub()
-        # Add a wakeup, because this method restarts after an interrupt, which may have consumed one.
+        # Add a wakeup, because this method is restarted after an interrupt, and the interrupted wait may have consumed
+        # one.
         self._wakeups.put(None)
         while self._wait():
             if self._jobs and not self._run_next():
@@ -129,12 +130,14 @@ class _Worker:
         try:
             self._wakeups.get(timeout=IDLE_SECONDS)
         except queue.Empty:
-            # Another thread has just taken this worker from the idle ones, so a job is about to arrive.
+            # If this worker is no longer listed as idle, another thread has just taken it, and a job is about to
+            # arrive.
             if not self._idle.pop(self, False):
                 return True
             if len(self._idle) >= self._spare_threads:
                 return False
-            # Closing may block or fail, so it is done while this worker is not listed as idle and can get no job.
+            # Closing database connections may block or fail, so do it while this worker is not listed as idle and
+            # cannot get a job.
             close_connections()
             self._idle[self] = True
             self._wakeups.get()
