@@ -1,7 +1,7 @@
-"""``async with svc.lock`` under Django's ``async_to_sync``, whose caller may be in a transaction.
+"""Supports ``async with svc.lock`` under Django's ``async_to_sync``, whose caller may be in a transaction.
 
-The block's queries run on that caller's thread, and so in its transaction, which must then keep the lock. The block's
-event loop may end before the commit, so the lock is held on the background loop instead.
+The block's queries run on that caller's thread, and so in its transaction. The lock must then be held until that
+transaction ends. The block's event loop may end before the commit, so the lock is held on the background loop instead.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from recipes.locks.transactions.connection_hooks import hooks_of
 from recipes.locks.transactions.kept_acquisition import Caller, django_caller
 
 ANSWER_SECONDS_MAX = 1.0
-"""How long a lock waits for the caller's thread, which may be busy with a call that waits for this very block."""
+"""How long to wait for the calling thread to report its transactions. It may be blocked, waiting for this block."""
 
 _answers: WeakKeyDictionary[Executor, Future[Caller | None]] = WeakKeyDictionary()
-"""The state of each ``async_to_sync`` call's thread. Its transactions stay open until that call returns."""
+"""The transactions of the thread behind each ``async_to_sync`` call. They stay open until that call returns."""
 
 _enclosing: ContextVar[tuple[object, ...]] = ContextVar("recipes_locks_in_transactions", default=())
 
@@ -65,7 +65,7 @@ class _BackgroundLock:
         self._acquired_or_failed = asyncio.Event()
         self._released = asyncio.Event()
         self._block_ended = asyncio.Event()
-        """Belongs to the background loop."""
+        """This event is used only on the background loop."""
         self._calls_left_behind: list[IsRunning] = []
         self._holding: RemoteCall[None] = RemoteCall(partial(post_unless_closed, self._loop, self._on_end))
         self._held: Held | None = None
@@ -117,7 +117,7 @@ class _BackgroundLock:
         self._block_ended.set()
 
     def _on_acquired(self, held: Held) -> None:
-        """Give the block a handle whose ``lost`` event belongs to its own loop."""
+        """Give the block a copy of the lock's handle, with a ``lost`` event that works on the block's own loop."""
         self._held = copy.copy(held)
         self._held.lost = LostEvent(held.lost.is_set)
         self._held.lost_error = held.lost_error  # type: ignore[method-assign]
@@ -131,9 +131,10 @@ class _BackgroundLock:
 
 
 class _LockWithoutAnswer:
-    """Holds a lock as usual, and refuses the block's writes if the caller turns out to be in a transaction.
+    """Holds a lock if the calling thread was too busy to report whether it is in a transaction.
 
-    The caller's thread runs its calls in order, so it answers before any query of the block.
+    If it later reports one, the block's writes are refused. The thread runs its calls in order, so the report comes
+    before any query of the block.
     """
 
     def __init__(self, lock: Acquirable[Any], label: str, answer: Future[Caller | None]) -> None:
@@ -164,7 +165,7 @@ class _LockWithoutAnswer:
                 f"{self._label} cannot last until the commit, because it was taken while its transaction's thread was "
                 "busy; take the lock before you start other queries, or around the call of async_to_sync"
             )
-        # The block may have ended on another thread in the meantime, so remove the refusals that were just added.
+        # If the block has ended on another thread in the meantime, remove the refusals that were just added.
         if not self._is_open:
             self._allow_writes()
 

@@ -91,8 +91,8 @@ class Locker:
     def __call__(self, function: Any) -> Any:
         declared_since = set(self._spec.runtime.declarations) - self._declared_before
         below = [one for one in declared_since if one.wrappers_in(function) is not None]
-        # Lock the task's function and return the task itself, so that the result is a task in either order of the
-        # decorators.
+        # The decorated object is a task. Lock the task's function and return the task itself, so that both orders of
+        # the decorators give a task.
         if below and _is_task(function):
             function.function = self._lock(function.function)
             locked = function
@@ -152,8 +152,8 @@ class _LockedFunction:
         spec.create()
         self._function = function
         self._signature = signature
-        # Identify the declaration by name and not by `self`, because Django's `method_decorator` applies the decorator
-        # again for each call.
+        # Identify the declaration by the function's name and not by `self`, because Django's `method_decorator` applies
+        # the decorator again for each call.
         declaration = f"{getattr(function, '__module__', '')} {function_name(function)} {spec.name}"
         self._spec = replace(
             spec,
