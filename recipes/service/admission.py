@@ -1,4 +1,4 @@
-"""Whether the store has accepted a started process. Until then the process is not ready, so a rolling deploy waits.
+"""Keeps a started process unready until the store has accepted it, so that a rolling deploy waits.
 
 A new process cannot tell an outage from a wrong endpoint, so it waits in both cases, and the old processes keep
 serving. But an outage must not take an instance out of rotation that has served before. Two kinds of process therefore
@@ -23,7 +23,7 @@ else:
 
 
 class Admission:
-    """The first response of the store that one start of a service waits for. Create it on the service's event loop.
+    """Waits for the store's first response after a service's start. Create it on the service's event loop.
 
     Args:
         client: The service's client.
@@ -43,11 +43,12 @@ class Admission:
         self._is_over = False
 
     def is_pending(self) -> bool:
-        """Return whether the process still waits. Once it has stopped, it never waits again. Safe on any thread."""
+        """Return whether the process still waits for the store. Once false, this stays false. Thread-safe."""
         if self._is_over or self._is_accepted() or self._serves_through_outage():
             self._is_over = True
             return False
-        # The registration waits for its check function, so that function must not wait for the registration.
+        # Do not report "pending" to the registration's own health check. The registration waits for that check, so the
+        # two would wait for each other.
         return self._announcer is None or not health_check.in_health_check.get()
 
     def _is_accepted(self) -> bool:

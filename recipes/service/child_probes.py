@@ -1,7 +1,7 @@
 """Lets a parent process serve the probes of its forked children, on one port.
 
 The parent asks each child through pipes, and a thread of the child responds, even while its event loop is blocked. The
-verdicts and the metrics have separate pipes, so that a slow scrape does not delay a probe.
+probe results and the metrics have separate pipes, so that a slow scrape does not delay a probe.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ METRICS_SECONDS = 5.0
 """How long a scrape waits for a child before it leaves that child out."""
 
 _forking_for: ContextVar[tuple[object, ...]] = ContextVar("recipes_forking_for", default=())
-"""The functions that the child of the current fork serves. Any other fork only closes the pipes."""
+"""The remote functions that the child being forked has to serve. In any other fork, the child closes their pipes."""
 
 
 class _RemoteFunction(Generic[T]):
@@ -50,7 +50,7 @@ class _RemoteFunction(Generic[T]):
         register_after_fork(self)
 
     def after_fork(self) -> None:
-        """Close the ends that belong to other processes, so that each side notices the exit of the other."""
+        """Close the pipe ends that belong to other processes, so that each side notices when the other exits."""
         self._parents_end.close()
         if self in _forking_for.get():
             after_fork_hooks(self._start_responding)
@@ -78,7 +78,7 @@ class _RemoteFunction(Generic[T]):
         return 0.0 if self._call is None or self._call.done() else now() - self._called_at
 
     async def call(self, seconds: float) -> T | None:
-        """Return the result, or None if the child has exited or does not respond in time. Callers share a request."""
+        """Return the result, or None if the child has exited or is too slow. Concurrent callers share one request."""
         if self._call is None or self._call.done():
             self._called_at = now()
             self._call = start_detached(call_on_daemon_thread(self._exchange), log_failure=False)
@@ -104,17 +104,18 @@ class _Child(NamedTuple):
     metrics: _RemoteFunction[list[Metric]]
 
     async def ask(self) -> Verdicts | None:
-        """Return the verdicts, or None if the child has exited."""
+        """Return the child's liveness and readiness, or None if it has exited."""
         verdicts = await self.verdicts.call(VERDICT_SECONDS)
         if verdicts is not None or not (seconds := self.verdicts.silent_seconds):
             return verdicts
-        # The child is frozen, or a call holds the GIL. Waiting for the store causes neither. A short silence may only
-        # be a busy machine, so the child then counts as starting, and a sibling keeps the instance ready.
+        # The child has not responded, so it is frozen or some call holds the GIL; waiting for the store causes neither.
+        # A short silence may only mean a busy machine. The child then counts as starting, which keeps the instance
+        # ready if a sibling is ready.
         return Verdicts(BLOCKED, BLOCKED) if seconds > loop_watchdog.BLOCKED_SECONDS else Verdicts(not_ready=STARTING)
 
 
 class ChildProcesses:
-    """The subject of a parent's probes. Creating the object makes the children record their metrics."""
+    """Reports the health and the metrics of a parent's children. Children forked after its creation record metrics."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -123,7 +124,7 @@ class ChildProcesses:
 
     @contextmanager
     def forking(self, number: int) -> Iterator[None]:
-        """Return a block in which the caller forks a child. It replaces an earlier child with the same number."""
+        """Return a context manager within which to fork child ``number``. Any earlier such child is replaced."""
         child = _Child(_RemoteFunction(lambda: verdicts_of(self._runtime.health())), _RemoteFunction(metrics.collect))
         token = _forking_for.set(child)
         try:
@@ -135,10 +136,11 @@ class ChildProcesses:
         self._children[number] = child
 
     async def verdicts(self) -> Verdicts:
-        """Return the verdicts on all children together."""
+        """Return the combined liveness and readiness of all children."""
         found = await asyncio.gather(*(child.ask() for child in self._children.copy().values()))
         verdicts = combine(filter(None, found))
-        # The instance is in rotation now. Later children inherit this flag, so an outage does not keep them unready.
+        # Once the instance has been ready, any later child is a replacement. Children inherit this flag, so that an
+        # outage of the store does not keep them unready.
         self._runtime.is_replacement |= not verdicts.not_ready
         return verdicts
 
@@ -150,7 +152,7 @@ class ChildProcesses:
 
 
 def combine(children: Iterable[Verdicts]) -> Verdicts:
-    """Fail a probe if any child fails it, but ignore a child that starts or stops beside one that serves.
+    """Fail a probe if any child fails it, but ignore starting or stopping children while another child serves.
 
     >>> combine([Verdicts(), Verdicts(not_ready=STARTING)]).not_ready, combine([]).not_ready
     ('', 'starting')
@@ -161,5 +163,5 @@ def combine(children: Iterable[Verdicts]) -> Verdicts:
     faults = [reason for reason in reasons if reason not in ("", STARTING, DRAINING)]
     if faults:
         return Verdicts(not_live, faults[0])
-    # The empty string of a child that is ready sorts first.
+    # `min` picks the empty string, which means ready, if any child is ready.
     return Verdicts(not_live, min(reasons, default=STARTING))

@@ -1,4 +1,4 @@
-"""The recipes' metrics for Prometheus, without OpenTelemetry. They have the names that its exporter gives them.
+"""Records the recipes' metrics for Prometheus without OpenTelemetry, under the names that its exporter would use.
 
 The instruments keep plain numbers, and a scrape converts them. The metric classes of ``prometheus_client`` would take a
 lock for each value, and need the same labels in every call.
@@ -18,13 +18,13 @@ from recipes._runtime.event_loops.forking import register_after_fork
 from recipes._runtime.instruments import GAUGES, Gauge, Instruments, local_instruments
 
 PROCESS_LABEL = "recipes_process"
-"""Keeps the series of several processes behind one port apart. Their sum would fall whenever one is replaced."""
+"""Gives each process behind one port its own series, because a summed counter would drop when one is replaced."""
 
 _Labels = tuple[tuple[str, object], ...]
 
 
 class _Instrument:
-    """What a counter and a histogram have in common. The arguments are those of OpenTelemetry's meter."""
+    """The base class of counters and histograms. It takes the same arguments as OpenTelemetry's meter."""
 
     def __init__(
         self, name: str, unit: str, description: str, explicit_bucket_boundaries_advisory: Sequence[float] = ()
@@ -36,8 +36,8 @@ class _Instrument:
         register_after_fork(self)
 
     def after_fork(self) -> None:
-        """Start from zero, because the parent reports its own values."""
-        # Keep the objects, because callers hold on to the results of `recorder`.
+        """Reset all values in a forked child, because the parent reports its own."""
+        # Reset the series in place, because callers keep the functions that `recorder` has returned for them.
         for series in self._series.values():
             series.counts = [0] * len(series.counts)
             series.total = 0.0
@@ -95,8 +95,8 @@ def collect() -> list[Metric]:
     """Return the application's metrics and the recipes'. This runs the application's collectors."""
     families = list(REGISTRY.collect())
     own = [*(instrument.family() for instrument in vars(begin_recording()).values()), *map(_read_gauge, GAUGES)]
-    # OpenTelemetry's exporter may have put the recipes' metrics into the default registry. Its copy is the one to keep,
-    # because other libraries can add series to a metric such as messaging_process_duration_seconds.
+    # OpenTelemetry's exporter may have put the recipes' metrics into the default registry too. Prefer those, because
+    # they may include series that other libraries add to a metric such as messaging_process_duration_seconds.
     taken = {family.name for family in families}
     return families + [family for family in own if family.name not in taken]
 
@@ -127,7 +127,7 @@ class Collector:
 
 
 def process_registry() -> CollectorRegistry:
-    """Return a registry with the metrics of whichever process is scraped; see ``Service.metrics``."""
+    """Return a registry that collects the metrics of the process that handles the scrape; see ``Service.metrics``."""
     begin_recording()
     registry = CollectorRegistry()
     registry.register(Collector(lambda: merge({os.getpid(): collect()})))

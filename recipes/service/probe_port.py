@@ -1,4 +1,4 @@
-"""The port of the probes.
+"""Opens the port on which the probes are served.
 
 ``kvctl serve`` imports this module before the application, so it must not import ``prometheus_client``. That library
 reads its environment variables at import, and the application may set them.
@@ -29,7 +29,7 @@ def listen(address: int | str) -> socket.socket:
         listener = socket.create_server((host, port), family=family, dualstack_ipv6=is_dual_stack)
     except OSError as error:
         advice = "stop the program that uses it" if error.errno == errno.EADDRINUSE else "check the host"
-        # `create_server` appends the address in parentheses.
+        # Remove the address that `create_server` appends in parentheses, because the message names it already.
         cause = str(error.strerror).partition(" (")[0]
         message = f"cannot serve the probes at {address}: {cause}; {advice}, or choose another port"
         raise ProbePortError(error.errno, message) from None

@@ -1,7 +1,7 @@
 """Serves ``/livez``, ``/readyz`` and ``/metrics`` on a port and a thread of their own.
 
-They therefore respond before the service has started, and while its event loop is blocked. Strangers may reach the
-port, so a probe's response has only fixed words, and never the text of a problem.
+They therefore respond before the service has started, and while its event loop is blocked. The port has no
+authentication, so a probe's response has only fixed words, and never the text of a problem.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ CLOSE_SECONDS_MAX = 2.0
 
 
 class Subject(Protocol):
-    """What the probes report on. Its methods are called on the probes' event loop."""
+    """The source of the probes' results and metrics. Its methods are called on the probes' event loop."""
 
     async def verdicts(self) -> Verdicts: ...
 
@@ -43,14 +43,14 @@ class Subject(Protocol):
 
 
 class OwnProcess:
-    """A service in this process. Creating the object begins to record the metrics."""
+    """Reports the health and the metrics of a service in this process. Creating it starts recording the metrics."""
 
     def __init__(self, health: Callable[[], Health]) -> None:
         self._health = health
         metrics.begin_recording()
 
     async def verdicts(self) -> Verdicts:
-        """Return the verdicts, from memory."""
+        """Return the service's liveness and readiness, without any request."""
         return verdicts_of(self._health())
 
     async def metrics(self) -> list[Metric]:
@@ -91,13 +91,13 @@ class ProbeServer:
             run_blocking(self._stop(), self._loop, CLOSE_SECONDS_MAX)
 
     def after_fork(self) -> None:
-        """Leave the port to the parent."""
+        """Close the listening socket in a forked child, because the parent serves the probes."""
         keep((self, asyncio.all_tasks(self._loop)))
         self._listener.close()
 
     async def _start(self) -> HTTPServer:
-        # A connection serves one request. A forked child inherits the open ones, so a client that waited for its next
-        # request would not notice when this process closes the connection.
+        # Turn keep-alive off. A forked child inherits the open connections, so a client that reused one would not
+        # notice that this process has closed it.
         server = HTTPServer(
             self._app,
             no_keep_alive=True,
@@ -120,7 +120,7 @@ class _Handler(RequestHandler):
         self.clear_header("Server")
 
     def compute_etag(self) -> None:
-        """Never respond with 304."""
+        """Disable ETags, so that a probe never gets the status 304."""
 
 
 class _ProbeHandler(_Handler):

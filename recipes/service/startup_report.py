@@ -66,8 +66,8 @@ def _report_workload(service: str, declarations: Declarations, workload: Workloa
         logger.info("service %s leaves these pools to other processes: %s", service, ", ".join(others))
         left_out = [one for one in declarations if one.pool in others and one.kind != "broadcast"]
         _report_left_out(service, left_out, ["--pools", ",".join(others)])
-    # In other task queues, the concurrency option sets the number of threads. Here it is only an upper limit, so
-    # explain it if the handlers' own limits add up to less.
+    # In other task queue libraries, the concurrency option sets the number of threads. Here it is only an upper limit,
+    # so log an explanation if the handlers' own limits add up to less.
     limits = [one.concurrency or math.inf for one in selected if one.kind not in ("leader", "relay")]
     if workload.concurrency is not None and 0 < sum(limits) < workload.concurrency:
         logger.info(

@@ -1,4 +1,4 @@
-"""Finds out whether the store responds while a service's event loop is blocked, which an outage can cause."""
+"""Checks whether the store responds while a service's event loop is blocked, to see if an outage is the cause."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ TIMEOUT_SECONDS = 2.0
 
 
 class StorePoll:
-    """Reads a key repeatedly. A rejection is a response too, so no permission is needed.
+    """Reads a key repeatedly. A rejection counts as a response too, so no permission is needed.
 
     Attributes:
-        responds: Whether the store responds. The first response after an outage does not count, because a call that
-            waits for the store needs time to reconnect too.
+        responds: Whether the store responds. The first response after an outage does not count yet, to give the blocked
+            call time to reconnect too.
     """
 
     responds = False

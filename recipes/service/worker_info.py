@@ -19,7 +19,7 @@ logger = get_logger(__name__)
 T = TypeVar("T")
 
 ELSEWHERE = "elsewhere"
-"""A field of a list's first handler, which names the handlers that are left to other pools."""
+"""In a stored list of handlers, this field of the first entry names the handlers that other pools run."""
 
 MALFORMED = (ValueError, KeyError, TypeError, AttributeError, OverflowError, OSError)
 """What decoding a foreign value raises. The last two come from a time that is out of range."""
@@ -105,7 +105,7 @@ def decode_workers(
 
 
 def decode_declared(key: str, value: str | bytes) -> tuple[tuple[HandlerInfo, ...], bool]:
-    """Return the handlers that a list's workers declare, and whether that is all. Older lists omit other pools."""
+    """Return the handlers that a stored list declares, and whether it is complete. Older lists omit other pools."""
     handlers = _decode_handlers(key, value)
     elsewhere = orjson.loads(value)[0].get(ELSEWHERE) if handlers else None
     if elsewhere is None:

@@ -59,7 +59,7 @@ class WorkerRecord:
     Args:
         client: The service's client.
         service: The service's name.
-        sessions: The shared session. Its end deletes the record.
+        sessions: The shared session. The record is deleted when the session ends.
         handlers: Returns the handlers that the process runs.
         declared: All handlers of the service, including those that the process leaves to other pools.
         concurrency: The process's limit, if it has one.

@@ -221,8 +221,8 @@ class HandlerSignature:
         bound = inspect.BoundArguments(self._full, dict(values))
         if self.context is not None:
             bound.arguments[self.context] = context
-        # Fill in defaults only if positional arguments could otherwise have gaps. In other cases, omitted arguments
-        # stay omitted, because a wrapper may supply them.
+        # Fill in defaults only if the positional arguments could otherwise have gaps. Leave other omitted arguments
+        # out, because a wrapper may supply them.
         if self._has_positional_only or self._var_positional in values:
             bound.apply_defaults()
         return bound

@@ -61,8 +61,8 @@ class Interception:
     @property
     def is_handled(self) -> bool:
         """Whether the program has a handler of its own. Ctrl-C's from Python and ``asyncio.run`` do not count."""
-        # For other signals, every callable handler counts, because a program may install Python's Ctrl-C handler for
-        # SIGTERM.
+        # For signals other than SIGINT, any callable handler counts, because a program may install Python's Ctrl-C
+        # handler for SIGTERM.
         if self.number != signal.SIGINT:
             return callable(self._previous)
         is_from_runner = getattr(getattr(self._previous, "func", None), "__module__", "") == "asyncio.runners"

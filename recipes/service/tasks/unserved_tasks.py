@@ -38,7 +38,7 @@ TASK_ROOTS = (QUEUES, STORED_SCHEDULES)
 
 
 class Leftovers(NamedTuple):
-    """What waits for a task, and whether its queue has a consumer that is not listed as a worker."""
+    """The jobs and schedules left for a task, and whether its queue has a consumer that is not a listed worker."""
 
     jobs: int
     running: int
@@ -133,8 +133,8 @@ async def _report(client: Client, service: str, name: str) -> None:
 async def task_names(client: Client, root: str, service: str, start: str | bytes, end: str | bytes) -> list[str]:
     """Return the names in a range below a root that consist of the service's name, a dot and a function's name."""
     names = []
-    # Stop before the range becomes empty, because the server denies a role even an empty range at the end of its
-    # permitted keys.
+    # Stop before the range becomes empty, because the server denies even an empty read at the very end of a role's
+    # permitted range.
     while to_bytes(start) < to_bytes(end):
         first = (await client.range(start, range_end=end, keys_only=True, limit=1)).first
         if first is None:

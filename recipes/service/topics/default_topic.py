@@ -8,7 +8,7 @@ from recipes.pubsub.topic import Topic
 
 
 class DefaultTopic(Topic):
-    """A topic with the default limits, whose publishers keep few of the messages that every group has handled."""
+    """A topic with the default limits. Its publishers delete most of the messages that every group has handled."""
 
     def _create_retention(self, policy: RetentionPolicy) -> Retention:
         return Retention(self._client, self._keys, policy, trims_handled=True)
