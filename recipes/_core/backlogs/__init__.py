@@ -1,4 +1,4 @@
-"""The one limit of all backlogs: the messages of topics, the jobs of queues, and dead letters.
+"""Limits the size of backlogs: the messages of topics, the jobs of queues, and dead letters.
 
 Start with ``decision.py``.
 """
