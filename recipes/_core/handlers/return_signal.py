@@ -7,10 +7,10 @@ from functools import cached_property
 
 
 class ReturnSignal:
-    """Set at most once, on the item's event loop, while the handler waits for its call. Any thread may read it.
+    """Signals that a handler has returned its item with a nack, a reject or a release. Any thread may read it.
 
-    It records what the handler has asked for, even if the item was lost or had timed out by then. The timeout or the
-    loss itself does not set it, because the handler does not know of them, and still completes its transaction.
+    It is set at most once, on the item's event loop, even if the item was lost or had timed out by then. A timeout or a
+    loss alone does not set it, because the handler does not know of them and still completes its transaction.
 
     Attributes:
         is_set: Whether the handler has returned the item.
@@ -51,7 +51,7 @@ class Returnable:
         return ReturnSignal()
 
     def _signal_return(self, *, final: bool = False) -> None:
-        """Tell the inbox that the handler has returned the item. After its own ack, that has no effect.
+        """Tell the SQL inbox that the handler has returned the item. This has no effect after an ack.
 
         Args:
             final: Whether the item was rejected. A batch then does not hold back the later messages with its key.
