@@ -31,7 +31,7 @@ async def delete_unless_in_use(
         in_use: Prefixes that have keys only while consumers are running.
         force: Delete even if consumers are running.
         timeout: Deadline in seconds.
-        if_permitted: More prefixes to delete, unless the user's role, which may be an old one, lacks them.
+        if_permitted: More prefixes to delete, if the user's role covers them. An older role may not.
 
     Raises:
         InUseError: consumers are running; nothing was deleted.

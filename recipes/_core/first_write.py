@@ -38,8 +38,8 @@ async def create_key(client: Client, key: str, value_bytes: int, commit: Callabl
         if not is_store_full(error):
             raise
     lease_id = await client.grant_lease(TEMPORARY_SECONDS)
-    # A full store admits a permanent key that is about as large as the name of a leased key in the same txn. So the
-    # temporary key's name is padded to the size of the permanent key and its value.
+    # A full store accepts a new permanent key only if the same txn puts a leased key whose name is about as large. So
+    # pad the temporary key's name to the size of the permanent key and its value.
     temporary = f"{key.rpartition('/')[0]}/~{lease_id:x}".ljust(len(key) + value_bytes, "~")
     try:
         return await commit([Put(temporary, "", lease=lease_id)])

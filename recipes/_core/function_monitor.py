@@ -121,7 +121,7 @@ class FunctionMonitor:
         # Mark the timer as expired first, so that a call that begins meanwhile on another thread starts a new timer.
         self._timer_loop = None
         if not self._running:
-            # The problem may still be active if the hung call ended while it was being reported.
+            # Clear the problem, which may still be active if the hung call ended while it was being reported.
             self._hung.clear()
             return
         seconds = self._longest_seconds()

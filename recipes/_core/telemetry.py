@@ -1,10 +1,10 @@
 """Spans and measurements of sends, handler attempts and lock waits, by OpenTelemetry's messaging conventions.
 
 A ``send`` span puts its context into the headers, and each attempt's ``process`` span is its child, so a request, the
-work that it causes and all retries form one trace. Headers that have a context already keep it, and the span links to
-it, unless a handler forwards its own message's. Without a provider (:mod:`recipes._runtime.instruments`) nothing is
-imported and no header is added. Propagators, samplers and span processors are the application's code: their errors are
-logged, and never fail an operation.
+work that it causes and all retries form one trace. Headers that already have a trace context keep it, and the span
+links to it. The exception is a handler that forwards the headers of its own message. Without a provider
+(:mod:`recipes._runtime.instruments`) nothing is imported and no header is added. Propagators, samplers and span
+processors are the application's code: their errors are logged, and never fail an operation.
 """
 
 from __future__ import annotations
@@ -211,7 +211,8 @@ class AttemptTrace:
 
         The first ``Exception`` wins: a cancellation may turn out to be a lost session, and a nack follows its cause.
         """
-        # Store no error outside an attempt. Only `end` drops it, so it would keep the handler's frames alive.
+        # Store no error outside an attempt. Only `end` would drop it again, so it would keep the handler's frames
+        # alive.
         if error is None or not self._depth:
             return self
         if self._error is None or _rank(error) > _rank(self._error):
@@ -262,10 +263,10 @@ class AttemptTrace:
         duration.record(perf_counter() - self._began, _with_error(labels, cause))
 
     def pass_to(self, message: HasHeaders, message_id: str) -> bool:
-        """Record a first attempt's success, and go on to measure the first attempt at the group's next message.
+        """Record a first attempt's success, and reuse this object for the first attempt at the group's next message.
 
-        Only a series calls this, since it has nothing but first attempts of one group. It costs much less than a new
-        object. Return False and do nothing if there is more to record than a duration.
+        This is much cheaper than creating a new object. Only a series calls it, because all of its attempts are first
+        attempts of one group. Return False and do nothing if there is more to record than a duration.
         """
         if self._record_success is None:
             if self._span is not None or (metrics := instruments()) is None:

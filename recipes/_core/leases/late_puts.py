@@ -99,7 +99,7 @@ class _LatePut:
             poll,
             puts=True,
             is_absolute=True,
-            # The watch of a unique key has no time limit, so it must not also poll the server.
+            # A unique key is watched without a time limit, so turn off the periodic polling, which would go on forever.
             has_fallback=not self._is_unique,
             skip_while=lambda: self._is_in_use(self._key),
             timeout=None,

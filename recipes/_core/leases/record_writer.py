@@ -1,4 +1,4 @@
-"""Keeps a record about this process in the store, for operators: its handlers, its problems or its settings' version.
+"""Stores a record about this process for operators, such as its handlers, its problems or its settings' version.
 
 Nothing depends on such a record, so no failure to write it reaches the application. An outage is retried with backoff.
 A rejection, usually for an old role that lacks the prefix, is logged once with its remedy, and retried rarely.

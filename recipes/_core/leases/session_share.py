@@ -99,7 +99,8 @@ class SessionShare(Session):
         if not self._reason:
             is_lost = self._bound_to.state is SessionState.LOST
             self._reason = self.loss if is_lost else f"session {self.lease.lease_id:x} is lost: {why}"
-        # No server knows this new ID, so later writes fail as they would with a revoked lease.
+        # Switch to a random lease ID that no server knows, so that later writes fail as they would with a revoked
+        # lease.
         self._lease_id = new_lease_id()
         self._bound_to.remove_listener(self._changed)
         self._changed(SessionState.LOST)
