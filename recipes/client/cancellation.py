@@ -104,7 +104,8 @@ async def closing(client: Client, work: Coroutine[Any, Any, T], *, seconds: floa
     caller = asyncio.current_task()
     is_cancelled = caller is not None and caller.cancelling() > 0
     if is_cancelled and caller in client._core.unfinished:
-        # The client or the loop is shutting down, so no new work is started.
+        # The caller is a cleanup task that was cancelled because the client or the loop is shutting down, so start no
+        # new work.
         work.close()
         return None
     # Break a reference cycle. A cancelled task refers to this frame, and would keep the callers' frames alive too.
@@ -138,7 +139,7 @@ async def _leave(client: Client, task: asyncio.Task[Any]) -> None:
     try:
         await asyncio.wait({task}, timeout=CLEANUP_SECONDS)
     finally:
-        # The client also logs the task's failure, if it has one.
+        # `adopt` also logs the task's exception, if it raises one.
         client._core.unfinished.adopt(task)
 
 

@@ -40,5 +40,5 @@ def create_revisions(found: RangeResult) -> dict[str, int]:
 
 
 def store_mark(result: RangeResult | TxnResult) -> StoreMark:
-    """Return what a response says about the store that has sent it."""
+    """Return the cluster ID and the revision of the store that has sent a response."""
     return StoreMark.of(result._raw.header)

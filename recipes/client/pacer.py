@@ -95,8 +95,8 @@ class Pacer:
         try:
             seconds = await _time_response(self._probe)
         except ClientError:
-            # A failed probe may mean an overload, or an outage, which needs no delay. Only the time of the last
-            # response tells them apart.
+            # A failed probe may mean an overload, which needs a delay, or an outage, which does not. So base the delay
+            # on how long the last response took.
             self._next_probe_at = loop.time() + self._delay_after(self._response_seconds)
             raise
         # A single slow response, as at the end of an outage or an election, causes no delay.

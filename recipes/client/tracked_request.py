@@ -49,7 +49,7 @@ class TrackedRequest:
         return changed
 
     def _add_branch(self, branch: Sequence[Operation], namespace: bytes) -> Sequence[Operation]:
-        # A branch of the wrong type is left alone. The error is raised when the txn is encoded.
+        # Leave a branch of the wrong type alone, because encoding the txn reports that error.
         if not isinstance(branch, (list, tuple)):
             return branch
         changed: dict[int, Operation] = {}

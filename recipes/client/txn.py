@@ -386,7 +386,7 @@ def _materialized(branch: object) -> object:
 
 def _merged(branch: Sequence[Operation], operations: Sequence[Operation]) -> Sequence[Operation]:
     """Return the branch, or the replacement that one of the operations within it asks for."""
-    # A branch of the wrong type is left alone. The error is raised when the txn is encoded.
+    # Leave a branch of the wrong type alone, because encoding the txn reports that error.
     if isinstance(operations, (list, tuple)):
         for operation in operations:
             if isinstance(operation, Txn) and (merged := operation._merge(branch)) is not None:

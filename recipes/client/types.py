@@ -53,7 +53,7 @@ class Payload:
 
     __slots__ = ()
 
-    # The property exists only for type checkers. At run time, a dataclass that inherits it would take it for the
+    # The property exists only for type checkers. At run time, a dataclass that inherited it would mistake it for the
     # default of its field `value`.
     if TYPE_CHECKING:
 

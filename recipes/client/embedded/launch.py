@@ -61,7 +61,8 @@ class Launch:
 
     def _follow(self, reading: int, reap: Callable[[], object]) -> None:
         with open(reading, "rb") as pipe:
-            # If the server's program did not load, it wrote no mark, and all of its output is used.
+            # Take the output after the mark. If the server's program failed to load, there is no mark, and all output
+            # is used.
             report = pipe.read().rpartition(REPORT_MARK)[2]
         lines = report.decode(errors="replace").strip().splitlines()
         # Keep the last line, because in a traceback that line has the cause.

@@ -177,7 +177,7 @@ class EmbeddedUser:
             if probe is not None:
                 probe.close()
         self._is_alone = probe is not None and not self._has_connected
-        # The directory may have been replaced, so an earlier connection no longer counts.
+        # Forget any earlier connection, because the directory may have been replaced since.
         self._has_connected = False
         self._lock = try_lock(path, shared=True)
         if self._lock is None:
@@ -197,8 +197,8 @@ class EmbeddedUser:
             if lock is None:
                 self._is_waiting_for_other = self._launch is None
                 if self._launch is not None and self._launch.report:
-                    # This client's start has reported its outcome. The lock may belong to another client's later
-                    # attempt.
+                    # The server that this client started has reported its outcome, so check that. The server lock may
+                    # belong to another client's later attempt.
                     self._check_last_start()
                 return True
             with lock:

@@ -71,7 +71,8 @@ class HoldDown:
         self._ends_at = now() + HOLD_DOWN_SECONDS
         self._busy_at = now() if is_busy else -inf
         self._last_slow_at = -inf
-        # Do not leave a blocked member right away, because slowness just after a reconnect is probably caused by it.
+        # Do not fail over from a blocked member right away, because slowness just after a reconnect is probably caused
+        # by the reconnect itself.
         self._may_leave_blocked_at = max(self._may_leave_blocked_at, now() + BUSY_SECONDS)
         seconds = _doubled(SLOW_SECONDS_MIN, self._doublings, SLOW_SECONDS_MAX)
         self._slow_seconds_max = seconds * (1 + self._rng.random())

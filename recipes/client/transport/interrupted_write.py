@@ -54,7 +54,8 @@ class ResponseWait:
             self._loop.add_reader(sock, self._read)
         self._scan(b"".join(record.received))
         if record.received and len(record.received[-1]) == RECEIVE_BYTES:
-            # The last buffer was never cut to size, so the unparsed rest is only its zero padding.
+            # The caller was interrupted before it truncated the last buffer to the bytes received, so the unparsed rest
+            # is only zero padding.
             self._unparsed = b""
 
     def _read(self) -> None:

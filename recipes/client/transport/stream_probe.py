@@ -1,4 +1,4 @@
-"""Notices that the member behind an HTTP/2 proxy has stopped serving a watch stream.
+"""Detects that the member behind an HTTP/2 proxy has stopped serving a watch stream.
 
 Such a proxy answers pings itself, and chooses a member for each stream. So only a request on the stream shows whether
 its member is alive. kvserver identifies itself in its connection preface, which no proxy forwards, and a stream that
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
     from kvserver.wire.client import ClientStream
 
 CHECK_SECONDS = 2
-"""Waits are counted in checks and not by the clock, so that a blocked event loop does not count against the member."""
+"""The interval between checks. Waits count checks and not time, so a blocked event loop is not blamed on the member."""
 
 QUIET_SECONDS = 10
 """How long a stream may be quiet before it is probed."""
 
 PROGRESS_SECONDS = 2
 CREATE_SECONDS = 4
-"""How long the two requests wait for a response."""
+"""How long to wait for a response to the progress request, and to the create request."""
 
 SILENT_SECONDS = QUIET_SECONDS + PROGRESS_SECONDS + CREATE_SECONDS
 
