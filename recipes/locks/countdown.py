@@ -174,8 +174,8 @@ class Countdown(WatchSink):
         state = (first.token, first.departures)
         if state == before:
             first.wake(None)
-        # Waiters that join a crowded queue do not check for ordinary data keys, which would stall the count. So in such
-        # a queue, check for a stall much sooner.
+        # Waiters that join a long queue skip the check for data keys (those without a lease), and such a key would
+        # stall the countdown. So in a long queue, check for a stall much sooner.
         seconds = self._poll_seconds / (40 if self._was_crowded and state != before else 2)
         self._timer = asyncio.get_running_loop().call_later(seconds, self._check_progress, state)
 

@@ -1,4 +1,4 @@
-"""Finds the names that a handle holds exclusively, for the fences of SQL databases."""
+"""Finds the lock names that a handle holds exclusively, for the fences of SQL databases."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from recipes.locks.multilock import HeldLocks
 
 
 def exclusive_holds(held: object) -> Mapping[str, Held]:
-    """Return the handle for each name. The result is empty for a reader, a permit and any other object."""
+    """Map each exclusively held name to its handle. It is empty for a read lock, a permit or any other object."""
     if isinstance(held, HeldLocks):
         return held._locks
     if not isinstance(held, HeldLock | Leadership):
@@ -20,5 +20,6 @@ def exclusive_holds(held: object) -> Mapping[str, Held]:
     lock = held._acquirable
     if lock is None or isinstance(held, Leadership):
         return {held.key.rpartition("/")[0]: held}
-    # Prefer the lock's name to its key, which may be the key of a longer name that a Django transaction keeps.
+    # Take the name from the lock and not from its key. If a Django transaction keeps a nested lock, such as "a/b", this
+    # lock may be held with that lock's key.
     return {to_text(name): held for name in lock._kept_as if lock._is_exclusive}

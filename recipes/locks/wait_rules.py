@@ -7,7 +7,7 @@ semaphores differ only in how they treat a contender's *predecessors*:
   contender conflicts with a mutex or a writer; only writers conflict with a reader.
 - :class:`Standby` is a mutex for candidates and idle consumers, which may wait for the life of their process. It never
   polls.
-- :class:`Candidate` is a standby that ignores the keys of longer names.
+- :class:`Candidate` is a standby that ignores the keys of nested names.
 - :class:`Permits` holds when fewer than n keys precede it. Waiters near the front count deletions
   (:mod:`recipes.locks.countdown`). Those further back sleep until a key a few positions ahead changes: a contender that
   had to wait rewrites its key when it acquires.
@@ -103,7 +103,7 @@ class Exclusive:
         return bool(item.lease_id)
 
     def has_data(self, before: Before) -> bool:
-        """Return whether the reads have found a key that is no contender."""
+        """Return whether the reads have found a key that is not a contender."""
         return not all(self.is_contender(item) for found in before for item in found)
 
     def blocker(self, before: Before, token: int) -> Blocker | None:
@@ -158,7 +158,8 @@ class Standby(Exclusive):
         found = before[0] if before else []
         self.length = found.count if isinstance(found, RangeResult) else len(found)
         ahead = list(found)[: self.lookback]
-        # Rely on the contenders ahead only if each has its own lease, because those that share a lease stall together.
+        # Watch only the contenders just ahead if each has its own lease. Contenders that share a lease stall together,
+        # so they are no backup for each other.
         if len({item.lease_id for item in ahead}) == self.lookback:
             return Blocker(ahead[0].raw_key, other_key=ahead[-1].raw_key if len(ahead) > 1 else b"")
         self.near_front.set()
@@ -227,8 +228,8 @@ class Permits(SizedRule):
         has_same_limit = self._size_key is not None if limit is None else limit == self._size
         if has_same_limit:
             return super().following(key)
-        # A deploy has changed the limit. That contender may be a holder already, or get its turn after this one, so
-        # watching its key is useless. Until it has left, read the queue after every release.
+        # A deploy has changed the limit. A contender with another limit may already be a holder, or get its turn after
+        # this one, so watching its key is useless. Until it has left, read the queue after every release.
         return Blocker(self.prefixes[0], prefix_end(self.prefixes[0]))
 
 
@@ -254,8 +255,8 @@ class Admission(SizedRule):
         self.group = (0, 0)
 
     def before(self, revision: int = 0) -> list[Get]:
-        # A new contender cannot be in a group yet. Later it belongs to the first group whose last member is not older
-        # than it.
+        # A new contender cannot be in a group yet, so there is nothing to read. Later, its group is the first one whose
+        # last member is not older than the contender.
         if not revision:
             return []
         return [Get(group_key(self._groups, revision + 1), range_end=prefix_end(self._groups), limit=1)]

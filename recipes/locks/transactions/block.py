@@ -41,27 +41,29 @@ from recipes.locks.lock_loss import HeldObject
 logger = get_logger(__name__)
 
 _NO_ROW = frozenset({"ObjectDoesNotExist", "NoResultFound"})
-"""The exceptions with which Django and SQLAlchemy report a missing row. Their handlers create it, and record no
-failure: ``get_or_create()`` is one."""
+"""The exceptions with which Django and SQLAlchemy report a missing row.
+
+Code that catches them, such as ``get_or_create()``, creates the row, so it does not count as recording a failure.
+"""
 
 _queried_under: ContextVar[tuple[Block, ...]] = ContextVar("recipes_queried_under", default=())
-"""The blocks for which the current call on a thread has sent a statement before their holders were cancelled."""
+"""The blocks under which the current thread's call has sent a statement before the block's holder was cancelled."""
 
 _pooled: dict[Block, PooledCaller] = {}
-"""The blocks on AnyIO's threads. A plain FastAPI dependency does not share its context with the endpoint."""
+"""The blocks on AnyIO's threads, listed here because a FastAPI dependency's context does not reach the endpoint."""
 
 after_fork_in_child(_pooled.clear)
 
 
 class Observer(Protocol):
-    """What a block has done through one library."""
+    """Tracks what a block has done through one SQL library."""
 
     def uncommitted(self) -> str | None:
-        """Return how the error message continues if the block must not end yet."""
+        """Return the rest of the error message if the block has an uncommitted update, and None otherwise."""
 
 
 class Block(EnclosingBlock):
-    """One block. Create it in the task that enters it.
+    """The ``with`` block of one acquisition. Create it in the task that enters the block.
 
     Args:
         what: The lock, for messages.
@@ -69,7 +71,7 @@ class Block(EnclosingBlock):
         prepare_thread: Installs the hooks that only a blocking holder's own thread can install.
 
     Attributes:
-        observers: By their class.
+        observers: The block's observer for each SQL library, by the observer's class.
     """
 
     def __init__(
@@ -89,7 +91,7 @@ class Block(EnclosingBlock):
         self._prepare_thread = prepare_thread
         self._pid = os.getpid()
         self._task = asyncio.current_task()
-        """The holder, unless that is blocking code."""
+        """The task that holds the lock, or None if the holder is blocking code."""
         self._thread: threading.Thread | None = None
         self._cancellations = 0 if self._task is None else self._task.cancelling()
         self._early_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
@@ -97,7 +99,8 @@ class Block(EnclosingBlock):
         self._enclose()
 
     def _enclose(self) -> None:
-        # The block may be inside an `except` clause itself. That exception is not the block's failure.
+        # The block may itself be inside an `except` clause. Remember that exception, so that it is not mistaken for the
+        # block's own failure.
         self._outer_error_id = id(sys.exception())
         self._is_in_dependency = is_entered_by_dependency()
         forget_ended_blocks()
@@ -117,7 +120,8 @@ class Block(EnclosingBlock):
         """Whether the lock is lost, or was lost when an async block ended."""
         if not self.is_open:
             return self.has_effect
-        # Do not ask `held.lost`. At exit it is set early, while the lock still protects a daemon thread's last write.
+        # Do not use `held.lost`. At process exit it is set early, while the lock still protects a daemon thread's last
+        # write.
         return not (self._held._given_up or all(contender.is_held for contender in self._contenders))
 
     @property
@@ -126,7 +130,7 @@ class Block(EnclosingBlock):
         return self._task is not None and (not self.is_open or self._task.cancelling() > self._cancellations)
 
     def note_statement(self) -> None:
-        """Record that the current task or call works for the block."""
+        """Record that the current task or thread has sent a statement under this block before any cancellation."""
         if self._task is None or self.is_cancelled:
             return
         if (task := _current_task()) is not None:
@@ -135,7 +139,9 @@ class Block(EnclosingBlock):
             _queried_under.set((*(block for block in blocks if block.is_open), self))
 
     def stops_caller(self, *, is_early_transaction: bool = False) -> bool:
-        """Return whether the current code may write only while it handles an exception; see the module's table.
+        """Return whether the lock's loss forbids the current code to write, unless it is handling an exception.
+
+        The rules are in the module's table.
 
         Args:
             is_early_transaction: Whether the block used the caller's transaction before its holder was cancelled.
@@ -153,13 +159,13 @@ class Block(EnclosingBlock):
         return is_early or not self.is_cancelled
 
     def is_failure(self, error: BaseException | None) -> bool:
-        """Return whether code that handles this exception may be recording the block's failure."""
+        """Return whether ``error`` can be a failure of the block, which an ``except`` clause may record in SQL."""
         if error is None or id(error) == self._outer_error_id:
             return False
         return _NO_ROW.isdisjoint(kind.__name__ for kind in type(error).__mro__)
 
     def cancel_holder(self) -> None:
-        """Report the loss now, if this is the holder's loop. The timer that would do so may not have run yet."""
+        """Make the lock notice its loss now, if this is the holder's loop, without waiting for its timer."""
         self._held.lost.is_set()
 
     def refusal(self) -> SessionLostError:
@@ -167,11 +173,11 @@ class Block(EnclosingBlock):
         return SessionLostError(f"{self._held.lost_error()}; its block cannot write to the database or commit")
 
     def worker(self) -> object:
-        """Return what identifies the current code for :meth:`has_waited_for`."""
+        """Return the current task or thread, for a later call of :meth:`has_waited_for`."""
         return _current_task() or threading.current_thread()
 
     def has_waited_for(self, worker: object) -> bool:
-        """Return whether a worker's transaction is the block's, and not that of background work which goes on."""
+        """Return whether a task's or thread's transaction belongs to the block, and not to ongoing background work."""
         if isinstance(worker, asyncio.Task):
             is_dependencys_request = self in _pooled and worker is _pooled[self].task()
             return worker is self._task or worker.done() or is_dependencys_request
@@ -187,14 +193,15 @@ class Block(EnclosingBlock):
         if found is None:
             return None
         error = RuntimeError(f"{self._what} ended before the commit of its update, which could then be lost: {found}")
-        # A dependency ends after the response was sent. An exception would roll back what was reported as done.
+        # Only log the error in a FastAPI dependency, which ends after the response was sent. Raising it would roll back
+        # work that the response has reported as done.
         if self._is_in_dependency:
             logger.error("%s", error)
             return None
         return error
 
     def end(self, *, must_have_committed: bool) -> RuntimeError | None:
-        """Record that the holder has left the block. Return the error for an update that is not committed yet."""
+        """Record that the holder has left the block. Return an error if one of its updates is not committed yet."""
         try:
             return self._uncommitted_error() if must_have_committed and self._pid == os.getpid() else None
         finally:

@@ -1,4 +1,4 @@
-"""Finds out what a SQL statement reads and writes. Only the database knows that of a function, so it is asked."""
+"""Finds out which tables a SQL statement reads and writes. For a stored function, it asks the database."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import cached_property, lru_cache
 from typing import Any
 
 FUNCTIONS_MAX = 10_000
-"""Bounds the cached answers for a program that generates the names in its statements."""
+"""The size limit of the cache of functions, in case a program generates the function names in its statements."""
 
 CACHED_CHARS_MAX = 4000
 """A longer statement is not cached. It is usually a bulk insert, whose text does not repeat."""
@@ -18,7 +18,7 @@ _NOT_WRITES = frozenset(
     {"select", "with", "values", "explain", "show", "describe", "pragma", "set", "reset", "declare", "fetch", "close"}
     | {"begin", "savepoint", "release", "rollback"}
 )
-"""How the statements begin that need not change a row. Any other statement counts as a write."""
+"""The first words of statements that do not by themselves change rows. Any other statement counts as a write."""
 
 _PART = r'(?:"[^"]+"|`[^`]+`|\[[^]]+]|\w+)'
 _SCHEMA = rf"(?:{_PART}\.)*"
@@ -36,7 +36,8 @@ _CALLED = re.compile(r'\b(\w+)["`]?\s*\(')
 
 _MYSQL_FUNCTIONS = "SELECT lower(routine_name) FROM information_schema.routines WHERE lower(routine_name) IN ({})"
 _WRITING_FUNCTIONS = {
-    # PostgreSQL lets only a volatile function write. MariaDB does not enforce what a function declares.
+    # On PostgreSQL, only a volatile function can write. MariaDB does not enforce what a function declares, so any
+    # stored function counts there.
     "postgresql": (
         "SELECT lower(proname) FROM pg_catalog.pg_proc JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace "
         "WHERE provolatile = 'v' AND nspname <> 'pg_catalog' AND lower(proname) IN ({})"
@@ -49,7 +50,7 @@ _can_write: dict[tuple[object, str], bool] = {}
 
 
 class Statement:
-    """The text of one call, which may consist of several statements.
+    """The SQL text of one call of the driver, which may consist of several statements.
 
     >>> statement = Statement('SET LOCAL a = 1; UPDATE shop."Stock" SET count = 0')
     >>> statement.is_write, statement.tables_changed
@@ -66,21 +67,21 @@ class Statement:
 
     @cached_property
     def is_write(self) -> bool:
-        """Whether it may change a row by itself, and not only through a function."""
+        """Whether the text may change a row directly, as opposed to through a stored function."""
         return bool(self.tables_changed) or not _NOT_WRITES.issuperset(_FIRST_WORD.findall(self.code))
 
     @cached_property
     def tables_read(self) -> set[str]:
-        """The tables of its ``FROM`` and ``JOIN`` clauses, without their schemas."""
+        """The tables in the text's ``FROM`` and ``JOIN`` clauses, without their schemas."""
         return _unquoted([name for listed in _FROM.findall(self.code) for name in _LISTED.findall(listed)])
 
     @cached_property
     def locks_rows(self) -> bool:
-        """Whether it has a ``FOR UPDATE`` clause."""
+        """Whether the text has a ``FOR UPDATE`` clause."""
         return _LOCKS_ROWS.search(self.code) is not None
 
     def may_write(self, vendor: str, database: object, new_cursor: Callable[[], Any]) -> bool:
-        """Return whether it is a write, or calls a stored function that can write.
+        """Return whether the text is a write, or calls a stored function that can write.
 
         Args:
             database: Identifies the database, which is asked only once about each name.
@@ -107,7 +108,7 @@ _parse_cached = lru_cache(maxsize=512)(Statement)
 
 
 def parse(sql: object) -> Statement:
-    """Return the statement for a text, which an ORM sends many times."""
+    """Return the parsed statement for a text. Short texts are cached, because an ORM sends them many times."""
     return _parse_cached(sql) if isinstance(sql, str) and len(sql) <= CACHED_CHARS_MAX else Statement(sql)
 
 

@@ -1,7 +1,8 @@
-"""Shows SQLAlchemy's statements and commits to the blocks under which they run, through its public events.
+"""Reports SQLAlchemy's statements and commits to the lock blocks in which they run, using its public events.
 
-A lock is not kept until the commit, as it is for Django. FastAPI commits on one of its 40 threads, and all of them may
-be waiting for that lock. So a block that has read a table and then changed it must commit before it ends.
+Unlike with Django, a lock is not kept until the commit. That could deadlock: FastAPI commits on one of its 40 threads,
+and all of them may be waiting for that lock. So a block that has read a table and then changed it must commit before it
+ends.
 
 A test's fixture may wrap everything in a transaction that never commits. Therefore the end of a session's transaction
 counts as a commit, and so does the release of a savepoint that no session has begun.
@@ -21,10 +22,10 @@ from recipes.locks.transactions.block import Block, current_blocks
 from recipes.locks.transactions.sql_text import Statement, parse
 
 COMMIT_AFTER_LOCK = "commit_after_lock"
-"""The execution option that lets the transactions of an engine, a connection or a statement outlast a lock."""
+"""The execution option that allows an engine's, a connection's or a statement's writes to commit after the lock."""
 
 _sessions: WeakKeyDictionary[Any, list[ref[Any]]] = WeakKeyDictionary()
-"""The sessions of each connection. Only a fixture's connection has several."""
+"""The sessions that use each connection. Only the connection of a test fixture has several."""
 
 _watched_connections: WeakSet[Any] = WeakSet()
 """The connections that a block has used, and whose commits are therefore checked."""
@@ -44,8 +45,8 @@ class _Use:
 
     Attributes:
         worker: The task or thread of the latest statement.
-        is_early: Whether it began before the block's holder was cancelled.
-        updated: The tables that it has changed after the block had read them.
+        is_early: Whether the block first used the transaction before the block's holder was cancelled.
+        updated: The tables that the block has first read, and then changed in this transaction.
         savepoints: What ``updated`` was when each open savepoint began.
     """
 
@@ -66,17 +67,17 @@ class _Use:
 
 
 class _Observer:
-    """What one block has done through SQLAlchemy."""
+    """Tracks the tables that one block has read and changed through SQLAlchemy."""
 
     def __init__(self, block: Block) -> None:
         self._block = block
         self._read: set[str] = set()
         self._earlier_changes: dict[_Change, object] = {}
-        """The changes that were unflushed when the block first read their table, or used their session."""
+        """The changes that were already pending when the block first read their table or used their session."""
         self._latest_uses: WeakKeyDictionary[Any, _Use] = WeakKeyDictionary()
-        """By session."""
+        """The block's latest use of each session."""
         self.uses: WeakKeyDictionary[Any, _Use] = WeakKeyDictionary()
-        """By transaction."""
+        """The block's use of each transaction."""
 
     def record(self, connection: Any, statement: Statement, *, may_outlast: bool) -> None:
         if (transaction := connection.get_transaction()) is None:
@@ -101,7 +102,7 @@ class _Observer:
             self._earlier_changes |= _unflushed(use.sessions, tables)
 
     def _without_earlier_changes(self, use: _Use, tables: set[str]) -> set[str]:
-        """Leave out the tables for which a flush is only sending changes from before the block's read."""
+        """Leave out the tables for which a flush only sends changes that were made before the block read them."""
         if not self._earlier_changes:
             return tables
         flushing = _unflushed(use.sessions, tables)
@@ -112,7 +113,8 @@ class _Observer:
         return {change.table for change, value in changes.items() if earlier.get(change, ...) is not value}
 
     def end_session_transaction(self, session: Any) -> None:
-        # A session is unknown if it had begun before the listeners were added. Any connection may then be its own.
+        # A session is unknown if its transaction began before the listeners were added. It may then have used any
+        # connection.
         is_known = session in self._latest_uses
         for use in list(self.uses.values()):
             if session in use.sessions or not (is_known or use.sessions or _is_bound_to_engine(session)):
@@ -156,7 +158,8 @@ def _listen_to_engines() -> bool:
 
     if __version__.startswith(("0.", "1.")):
         return False
-    # These are events of the dialect. A listener for one of the engine's would slow every transaction down by far more.
+    # Listen to the dialect's events, because a listener for the engine's events would slow every transaction down far
+    # more.
     for name in ("do_execute", "do_executemany", "do_execute_no_params"):
         event.listen(engine.Engine, name, _before_statement)
     return True
@@ -176,7 +179,7 @@ def _observer_of(block: Block) -> _Observer:
 
 
 def _before_statement(_cursor: object, sql: str, *arguments: Any) -> None:
-    """Hot path: a program that takes no lock runs this for every statement."""
+    """Check and record a statement that runs in a lock's block. This is a hot path: every statement runs it."""
     if not (blocks := current_blocks()) or (context := arguments[-1]) is None:
         return
     connection = context.root_connection
@@ -186,7 +189,8 @@ def _before_statement(_cursor: object, sql: str, *arguments: Any) -> None:
         event.listen(connection, "commit", _before_commit)
         _watched_connections.add(connection)
     statement = parse(sql)
-    # The database itself makes the next holder wait for the rows of a query with FOR UPDATE.
+    # A transaction that has used FOR UPDATE may commit after the lock, because the database itself makes the next
+    # holder wait for those rows.
     may_outlast = statement.locks_rows or bool(context.execution_options.get(COMMIT_AFTER_LOCK))
     database = connection.dialect.name, connection.engine.url, connection.connection.cursor
     for block in blocks:
@@ -202,8 +206,8 @@ def _before_commit(connection: Any) -> None:
             try:
                 _refuse(block, connection)
             except BaseException:
-                # After a failed commit, SQLAlchemy sends no ROLLBACK. The connection's next commit would include these
-                # writes.
+                # Roll back here, because SQLAlchemy sends no ROLLBACK after a failed commit. The connection's next
+                # commit would otherwise include these writes.
                 connection.connection.rollback()
                 raise
 
@@ -217,16 +221,18 @@ def _is_stopped(block: Block, connection: Any) -> bool:
 
 
 def _refuse(block: Block, connection: Any) -> None:
-    """Raise, unless the caller is handling a failure."""
+    """Raise the error for a write after the lock's loss, unless the caller is handling an exception of the block."""
     if block.is_failure(sys.exception()):
         return
     if not connection.dialect.is_async:
         raise block.refusal()
 
-    # This listener runs in a greenlet, which does not see the exception that its task is handling.
+    # Check again in the task, because this listener runs in a greenlet, which does not see the exception that its task
+    # is handling.
     async def refuse_in_task(_driver: object) -> None:
         if not block.is_failure(sys.exception()):
-            # Let the holder's cancellation arrive here. It would otherwise interrupt the recording of the failure.
+            # Make the holder's cancellation arrive here. Otherwise it would arrive later, and interrupt the code that
+            # records the failure.
             block.cancel_holder()
             await asyncio.sleep(0)
             raise block.refusal()
@@ -259,7 +265,7 @@ def _unflushed(sessions: Iterable[Any], tables: set[str]) -> dict[_Change, objec
     for session in sessions:
         dirty = session.dirty
         objects = [*session.new, *session.deleted, *dirty]
-        # A session can hold thousands of objects, so look at their classes first.
+        # A session can hold thousands of objects, so inspect each class only once.
         for kind in set(map(type, objects)):
             mapper: Any = inspect(kind)
             for table in tables & {mapped.name.lower() for mapped in mapper.tables}:
@@ -277,5 +283,6 @@ def _commits_each_statement(connection: Any) -> bool:
     try:
         return bool(connection.dialect.detect_autocommit_setting(connection.connection.dbapi_connection))
     except (AttributeError, NotImplementedError):
-        # SQLAlchemy has that method since version 2.0.43, and not for every driver. An error needs certainty.
+        # SQLAlchemy has that method only since version 2.0.43, and not for every driver. If the mode is unknown, assume
+        # autocommit, so that no false error is raised.
         return True

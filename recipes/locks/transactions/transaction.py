@@ -1,4 +1,4 @@
-"""The locks that one database transaction keeps, and the bound on how long they make others wait.
+"""The locks that one database transaction keeps until its commit, and the limit on how long others wait for them.
 
 Everything here runs on the background loop, except for :meth:`Transaction.note_write`.
 """
@@ -31,14 +31,16 @@ from recipes.locks.leased_range import leased_keys
 logger = get_logger(__name__)
 
 WAIT_SECONDS_MAX = 10.0
-"""How long a waiter waits for a lock whose block has ended, but whose transaction has not."""
+"""The longest wait for a lock whose block has ended, but that an open transaction still keeps."""
 
 POLL_SECONDS = 1.0
-"""The mean time between two searches for waiters. It varies, so that usually only one side of a deadlock gives up."""
+"""The mean time between two searches for waiters. It has jitter, so that usually only one side of a deadlock fails."""
 
 OWN_LEASES_MAX = 10
-"""How many kept acquisitions of a transaction have a lease to themselves. The next one shares its lease with all later
-ones, because each lease has to be renewed until the commit."""
+"""How many of a transaction's kept acquisitions have a lease of their own.
+
+All later ones share a single lease, because every lease has to be renewed until the commit.
+"""
 
 
 def _poll_seconds() -> float:
@@ -65,11 +67,11 @@ class LockId(NamedTuple):
 
 
 class Holder(Protocol):
-    """An acquisition that a transaction may keep.
+    """An acquisition that a transaction may keep, as the transaction sees it.
 
     Attributes:
         contenders: Its own entries in the locks' queues.
-        marker: The entry that only shows that it waits with a kept key.
+        marker: An extra queue entry that makes its wait visible while it waits with a kept key.
         has_written_in: The transactions in which its block has written.
     """
 
@@ -78,16 +80,16 @@ class Holder(Protocol):
     has_written_in: set[Transaction]
 
     def excludes(self, lock: LockId) -> bool:
-        """Return whether it holds this lock, or one for which this lock waits."""
+        """Return whether the acquisition holds this lock, or a nested one that this lock waits for."""
 
     def interrupt(self) -> None:
-        """Make it begin again, if it is waiting."""
+        """Make the acquisition start over, if it is waiting."""
 
     def refuse(self, reason: str) -> None:
-        """Make it raise ``SessionLostError``, if it is waiting."""
+        """Make the acquisition raise ``SessionLostError``, if it is waiting."""
 
     def reconsider(self) -> None:
-        """Make it begin again, if it is waiting for a key that its own transaction keeps."""
+        """Make the acquisition start over, if it is waiting for a key that its own transaction keeps."""
 
 
 @dataclass(eq=False)
@@ -111,10 +113,10 @@ class Shared:
 
 @dataclass(eq=False)
 class KeptKeys(Shared):
-    """The keys of one acquisition, which outlast its block. Their users are transactions and later acquisitions.
+    """The keys of one acquisition, kept after its block. Their users are transactions and later acquisitions.
 
     Attributes:
-        blocks: Those acquisitions that are in their blocks.
+        blocks: The later acquisitions whose blocks are using the keys now.
         turns: Lets one acquisition at a time use the keys for a lock.
     """
 
@@ -126,9 +128,10 @@ class KeptKeys(Shared):
 
 @dataclass(eq=False)
 class SharedLease(Shared):
-    """The lease that a transaction's acquisitions share beyond :data:`OWN_LEASES_MAX`.
+    """The lease that a transaction's acquisitions share after the first :data:`OWN_LEASES_MAX`.
 
-    Its users are the acquisitions that may have keys on it. One of them can outlast the transaction.
+    Its users are the acquisitions that may have keys on it. It can outlast the transaction, because such an
+    acquisition's block may still be open.
     """
 
     session: Session
@@ -142,17 +145,17 @@ class KeptKey(NamedTuple):
 
 
 active: set[object] = set()
-"""The acquisitions and the transactions of this process that hold a lock which is kept, or may become so."""
+"""The acquisitions and transactions of this process that hold a lock that is kept, or may be kept later."""
 
 local_waiters: set[Holder] = set()
-"""The waiting acquisitions of this process that a transaction can refuse."""
+"""The waiting acquisitions of this process, which a transaction can end with an error."""
 
 after_fork_in_child(active.clear)
 after_fork_in_child(local_waiters.clear)
 
 
 class Transaction:
-    """The locks of a connection's open transaction. While it has holders, it also serves the next transaction.
+    """The locks of a connection's open transaction. If it has holders at its end, the next transaction reuses it.
 
     Attributes:
         holders: The acquisitions that have begun in the transaction, and are waiting or in their blocks.
@@ -168,19 +171,19 @@ class Transaction:
         self.pid = os.getpid()
         self._kept: dict[KeptKeys, None] = {}
         self._oldest_keys: dict[LockId, KeptKey] = {}
-        """For each lock, the oldest kept key for which its contenders wait."""
+        """For each lock, the oldest kept key that blocks it: one of its own, or that of a nested lock."""
         self._failure = ""
         self._is_ending = False
         self._watcher: asyncio.TimerHandle | asyncio.Task[None] | None = None
 
     @property
     def has_locks(self) -> bool:
-        """Whether the end of the transaction concerns any lock."""
+        """Whether any lock has to be checked or released when the transaction ends."""
         return bool(self._kept or self.holders or self._failure)
 
     @property
     def keeps_locks(self) -> bool:
-        """Whether the block of a lock has ended, and left the release to the transaction."""
+        """Whether the transaction keeps a lock whose block has already ended."""
         return bool(self._kept)
 
     @property
@@ -189,7 +192,7 @@ class Transaction:
         return len(self._kept) > OWN_LEASES_MAX
 
     def check(self) -> None:
-        """Raise ``SessionLostError`` if the transaction has given up its locks."""
+        """Raise ``SessionLostError`` if the transaction had to release its locks early, and so cannot commit."""
         if self._failure:
             raise SessionLostError(self._failure)
 
@@ -215,11 +218,11 @@ class Transaction:
         self._watcher = self._watcher or start_later(_poll_seconds(), self._start_watching)
 
     def kept_key(self, lock: LockId) -> KeptKey | None:
-        """Return the key with which the transaction takes a lock again, unless one of its blocks is in the way."""
+        """Return the kept key with which to take a lock again, or None if an open block holds the lock."""
         return None if any(block.excludes(lock) for block in self.blocks) else self._oldest_keys.get(lock)
 
     def begin_commit(self) -> None:
-        """Raise ``SessionLostError`` unless the locks are held. From now on, none is given up."""
+        """Raise ``SessionLostError`` if a kept lock was lost. From now on, no lock is released early for a waiter."""
         self.check()
         self._is_ending = True
         for keys in self._kept:
@@ -247,7 +250,8 @@ class Transaction:
         self._oldest_keys.clear()
         self.shared_leases.clear()
         active.discard(self)
-        # Each release is a task of its own, so a cancellation could only keep a later batch from starting.
+        # Shield the releases only if there are several batches. Each release is a task of its own, so a cancellation
+        # can only keep a later batch from starting.
         dropping = self._drop(kept)
         await (asyncio.shield(start_detached(dropping)) if len(kept) > CONCURRENT_KEYS_MAX else dropping)
 
@@ -276,9 +280,9 @@ class Transaction:
             await asyncio.sleep(_poll_seconds())
 
     def _refuse(self, waiter: KeyValue, key: KeptKey) -> bool:
-        """End a wait with an error, and return whether that is possible.
+        """Make a waiter of this process raise an error. Return False if the waiter is not such an acquisition.
 
-        Passing the lock on could hang: the waiter's write would wait for this transaction, which may wait for it.
+        Giving it the lock instead could deadlock: its write would wait for this transaction, which may wait for it.
         """
         for holder in local_waiters:
             if any(contender.key == waiter.raw_key for contender in holder.contenders):
@@ -301,8 +305,8 @@ class Transaction:
         await self._release()
 
     async def _blocked_waiters(self) -> list[tuple[KeyValue, KeptKey]]:
-        """Return each waiter that a kept key blocks outside any block, together with that key."""
-        # All waiters have their keys below the outermost locks.
+        """Return each waiter, with the kept key that blocks it, unless an open block is still using that key."""
+        # Read only the outermost locks' prefixes, which include the keys of all waiters.
         found = await self._leased_keys({next(lock.with_parents()) for lock in self._oldest_keys})
         own = {contender.key for keys in self._kept for contender in keys.contenders}
         own |= {entry.key for holder in self.holders for entry in (*holder.contenders, holder.marker) if entry}
@@ -319,7 +323,7 @@ class Transaction:
         return blocked
 
     async def _leased_keys(self, locks: Iterable[LockId]) -> list[tuple[object, KeyValue]]:
-        """Read the keys below some locks, each with its store. For a narrow role, read further down instead."""
+        """Read the leased keys under some locks, each with its store. If denied, read the nested locks instead."""
         found: list[tuple[object, KeyValue]] = []
         for lock in locks:
             if (key := self._oldest_keys.get(lock)) is None:
