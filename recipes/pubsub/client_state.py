@@ -25,7 +25,7 @@ class ClientState:
         recorded: The retention policies that the client has stored, by namespace and topic.
         has_read_limits: Whether a publisher has made the client's first read of a topic's limits.
         budgets: The budget of the replaying subscribers on each event loop.
-        most_advanced: For each watched range, the shared watch that the others join when they have caught up.
+        most_advanced: For each watched range, the shared watch that is furthest ahead. Others join it once caught up.
     """
 
     recent: tuple[int, float] = (0, 0.0)

@@ -1,8 +1,8 @@
-"""Reports the messages that a restore has erased. Only their publisher knows that the store had confirmed them.
+"""Reports the messages that a restore has erased. Only their publisher knows that the store had accepted them.
 
 A client remembers its last message in each topic. When it learns that the store was replaced, from the response to a
-publish or from its watches, it asks the store for those messages. A store that was only moved still has them, or has a
-record that they were trimmed, so nothing is reported.
+publish or from its watches, it asks the store for those messages. A store that was migrated without loss still has
+them, or has a record that they were trimmed, so nothing is reported.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from recipes.pubsub.keys import TopicKeys
 logger = get_logger(__name__)
 
 TOPICS_MAX = 1000
-"""A client remembers the topics to which it has most recently published."""
+"""A client remembers its last message in this many topics, those to which it has most recently published."""
 
 PROBLEM_SECONDS = 3600.0
-"""How long the problem lasts, since nothing shows whether the messages were published again."""
+"""How long the problem stays reported. It needs a time limit, as nothing shows that the messages were resent."""
 
 
 class _LastMessage:
-    """The last message that the store has confirmed in a topic."""
+    """The last message that this client has successfully published to a topic."""
 
     __slots__ = ("key", "keys", "namespace", "offset", "problem")
 
@@ -82,7 +82,7 @@ class ConfirmedMessages:
     def add(
         self, client: Client, keys: TopicKeys, key: str, mark: StoreMark | ResponseHeader, revision_before: int
     ) -> bool:
-        """Remember a message, and return whether the caller must call :meth:`start_check`. Safe on any thread.
+        """Remember a published message, and return whether to call :meth:`start_check`. Safe on any thread.
 
         Args:
             key: The message's key, without its metadata.
@@ -120,12 +120,12 @@ class ConfirmedMessages:
         self.mark = StoreMark()
 
     def after_replacement(self) -> None:
-        """Check the messages so far, because a watch has found another store. Call this on the client's loop."""
+        """Check the remembered messages after a watch found the store replaced. Call this on the client's loop."""
         self._set_aside()
         self._start_task()
 
     async def start_check(self) -> None:
-        """Ask the store, in the background, for the messages that its predecessor has confirmed."""
+        """Check in the background whether the new store has the messages that the replaced one had accepted."""
         await to_loop()
         self._start_task()
 
@@ -143,7 +143,7 @@ async def _check(core: Core, messages: list[_LastMessage]) -> None:
 
 
 def start_recording(core: Core) -> ConfirmedMessages:
-    """Give a client its record of confirmed messages, at its first publish, and return that record."""
+    """Create and return a client's record of its published messages. The first publish calls this."""
     # Two threads may publish their first messages concurrently, and setdefault() is atomic.
     confirmed: ConfirmedMessages = vars(core).setdefault("confirmed_messages", ConfirmedMessages(core))
     core.watches.on_store_replaced = confirmed.after_replacement

@@ -1,8 +1,8 @@
 """Reads a long backlog from etcd in linear time.
 
 To return a page in offset order, etcd loads every message of the key range, so reading page by page is quadratic.
-Instead, one such scan lists the keys of a fixed share of the range, and the pages are then read by key. kvserver has an
-index by mod revision, and needs none of this.
+Instead, one scan lists the keys of a fixed fraction of the messages, and the pages are then read by key. kvserver has
+an index by mod revision, and needs none of this.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from recipes.errors import ClientError, is_transient
 from recipes.pubsub.keys import Span
 
 LISTED_KEYS_MIN = 20_000
-"""The least that a scan lists. A key range with fewer messages is read page by page."""
+"""The minimum number of keys that a scan lists. A key range with fewer messages is read page by page."""
 
 SCANS_PER_BACKLOG = 8
-"""A longer backlog is listed in this many parts, which bounds both the scans and the memory of a listing."""
+"""A long backlog is listed in this many parts, which limits both the number of scans and the memory of a listing."""
 
 TXN_KEYS = 100
 """How many messages one txn reads, within the limit of 128 operations."""
@@ -46,7 +46,7 @@ class KeyListing:
         self._keys: list[bytes] = []
 
     def note_scan(self, page: RangeResult) -> None:
-        """Decide, from a page that was read with a scan, whether the following ones are read by key."""
+        """After a scan has read a page, decide whether the backlog is long enough to read the next ones by key."""
         is_long = page.more and page.count > LISTED_KEYS_MIN
         self._size = max(LISTED_KEYS_MIN, page.count // SCANS_PER_BACKLOG) if is_long else 0
         self._offsets = []
@@ -74,7 +74,7 @@ class KeyListing:
         return page if is_current else None
 
     async def _server_scans(self) -> bool:
-        """Return whether the server is etcd, which does not implement kvserver's own RPCs."""
+        """Return whether the server is etcd, by calling an RPC that only kvserver implements."""
         if self._is_useful is None:
             try:
                 await self._client.rpc.locate(LocateRequest())
@@ -89,7 +89,8 @@ class KeyListing:
     def _places(self, after: int, limit: int) -> slice | None:
         """Return the part of the listing for a page, or None if the listing does not have it.
 
-        The reader leaves a page's last offset to the next page, so a page has a whole offset and at least one more key.
+        The reader drops a page's last offset, which may be incomplete. So a page must have all keys of one offset, and
+        at least one more.
         """
         offsets = self._offsets
         start = bisect_right(offsets, after)

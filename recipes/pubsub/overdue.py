@@ -55,6 +55,6 @@ class OverdueMessages:
     def _note_revision(self, revision: int) -> None:
         seen, seen_at = self._sighting
         if now() - seen_at >= self._seconds:
-            # The current revision is lower than the remembered one if the store has been reset.
+            # Use `min`, because the current revision is lower than the remembered one if the store has been reset.
             self._old_through = min(seen, revision)
             self._sighting = (revision, now())

@@ -17,16 +17,16 @@ T = TypeVar("T")
 
 
 class ReadAhead(Generic[T]):
-    """At most one read that has been started before its result is needed."""
+    """Holds at most one read that was started before its result is needed."""
 
     def __init__(self) -> None:
         self._task: asyncio.Task[T | None] | None = None
 
     async def start(self, read: Callable[[], Awaitable[T]]) -> None:
-        """Start a read, and let its request be sent."""
+        """Start a read, and yield to the event loop until its request has been sent."""
         self._task = start_detached(_attempt(read))
-        # The caller may not suspend again until it needs the result. The task needs one turn of the event loop to make
-        # the request, and the connection needs another to send it.
+        # Yield twice, because the caller may not yield again until it needs the result. The task needs one iteration of
+        # the event loop to make the request, and the connection needs another to send it.
         await asyncio.sleep(0)
         await asyncio.sleep(0)
 
@@ -45,8 +45,8 @@ class ReadAhead(Generic[T]):
 
 
 async def _attempt(read: Callable[[], Awaitable[T]]) -> T | None:
-    # A failure may be long past when the result is needed, or be caused by a handler that has blocked the event loop
-    # beyond the timeout. The caller's own read reports it if it lasts. RuntimeError means that the client was closed.
+    # Ignore a failure. It may be long past when the result is needed, or be a timeout caused by a handler that blocked
+    # the event loop. If it lasts, the caller's own read reports it. RuntimeError means that the client was closed.
     try:
         return await read()
     except (RecipeError, RuntimeError) as error:

@@ -1,4 +1,4 @@
-"""The limits that a client's subscribers share while they read stored messages, as all browsers do after a deploy.
+"""Limits how much a client's subscribers read at once when many replay together, as when browsers reconnect.
 
 Without them, the subscribers' pages would make the server reject the application's other requests.
 """
@@ -29,5 +29,5 @@ class ReplayBudget:
 
     @property
     def page_bytes(self) -> int:
-        """Each reader's share of the bytes."""
+        """The page size in bytes for each replaying subscriber: an equal share of the budget."""
         return REPLAY_BYTES // max(1, len(self.readers))

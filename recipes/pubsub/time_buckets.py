@@ -93,8 +93,8 @@ class TimeBuckets:
     async def _open(self, lease_id: int, timeout: float | timedelta | None) -> None:
         bucket = self._keys.bucket(lease_id)
         live = f"{bucket}/live"
-        # A revoked lease is granted again under the same id. So create the bucket only after `fold` has removed the old
-        # one's keys.
+        # A revoked lease is granted again under the same id, so its old bucket may still exist. Create the new bucket
+        # only after `fold` has removed the old one's keys.
         create = Txn([Version(live) == 0, Version(bucket) == 0], [Put(live, "", lease=lease_id)])
         while True:
             state = await read_state(self._client, self._keys, create, timeout=timeout)

@@ -1,7 +1,7 @@
-"""Where a new group with ``replay=False`` begins if an outage has kept its service's start from creating it.
+"""Finds the start of a new group with ``replay=False`` if an outage prevented its creation when the service started.
 
-The service was already running, and others may have reconnected and published before it. No revision from the time of
-the start is known, so the publishers' clocks decide which messages came after it.
+Publishers may reconnect before this service does, and the group must not miss their messages. No revision from the time
+of the service's start is known, so the messages' timestamps decide which came after it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ PAGE_MESSAGES_FIRST = 64
 
 @dataclass(slots=True)
 class LateStart:
-    """What the successive members of one subscription share.
+    """Remembers a failed creation of a group across the successive members of one subscription.
 
     Attributes:
         time: When the service started without its group, or None once the group is known to exist.
@@ -28,7 +28,7 @@ class LateStart:
 
 
 async def offset_at(client: Client, keys: TopicKeys, time: datetime) -> int:
-    """Return the offset after which the messages that are dated from a time on begin."""
+    """Return the offset just before the first message that was published at ``time`` or later."""
     limit = PAGE_MESSAGES_FIRST
     while True:
         page = await client.range(

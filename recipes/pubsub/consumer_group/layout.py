@@ -114,7 +114,7 @@ async def existing_layout(client: Client, keys: TopicKeys, group: str) -> Layout
 
 
 AFTER = "after "
-"""Precedes the offset in a ``begin`` key whose group starts before the key's own revision."""
+"""The prefix of a ``begin`` key's value if the group starts at an explicit offset, and not at the key's revision."""
 
 
 def start_offset(begin: KeyValue) -> int:
@@ -149,8 +149,8 @@ def progress_by_shard(begin: KeyValue, items: Iterable[KeyValue], count: KeyValu
     if len(totals) == 1 and (total := totals.pop()):
         valid = {number: record for number, record in records.items() if record.is_valid_for(total)}
         return [valid.get(number, start) for number in range(total)]
-    # Older records do not store the number of shards. Use the lowest offset for all shards, which is safe whatever that
-    # number was.
+    # Records of older releases do not store the number of shards. Use the lowest offset for all shards, which is safe
+    # whatever that number was.
     offsets = [records.get(number, start).offset for number in range(max(records, default=-1) + 1)]
     return [ShardProgress(min(offsets, default=0))] * len(offsets)
 

@@ -162,7 +162,7 @@ async def _read_expired(client: Client, state: RetentionState, after: int) -> _E
 async def _list_bucket(client: Client, state: RetentionState, bucket: KeyValue, after: int) -> dict[bytes, KeyValue]:
     """Return the messages after an offset that expired with a bucket. Those that a trim deleted are counted already."""
     revision = max(bucket.mod_revision, state.floor_revision)
-    # The bucket had already expired at the last trim, so its messages must be read at an earlier revision.
+    # If the bucket had already expired at the last trim, its messages must be read at an earlier revision.
     if not await client.range(f"{bucket.key}/live", revision=revision):
         revision = bucket.mod_revision
         after = max(after, state.floor_offset)

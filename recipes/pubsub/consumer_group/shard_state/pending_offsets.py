@@ -58,7 +58,8 @@ class PendingOffsets:
             return messages if offset > self.inherited_through else []
         self._unread.popleft()
         pending = [message for message in messages if message.id not in self._done.get(offset, ())]
-        # After a shard was split, all pending messages of this revision may belong to another shard.
+        # After a shard was split, all pending messages of this revision may belong to another shard. Stop tracking the
+        # revision then.
         if not pending:
             del self._left[offset]
         return pending

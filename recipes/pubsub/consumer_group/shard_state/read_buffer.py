@@ -38,7 +38,7 @@ class ReadBuffer:
         self.position = position
 
     def take(self, wanted: int) -> list[Message]:
-        """Remove and return ``wanted`` messages, and the rest of the last one's revision."""
+        """Remove and return ``wanted`` messages, plus any further ones with the same offset as the last."""
         read = self.messages
         messages = [read.popleft() for _ in range(min(wanted, len(read)))]
         while messages and read and read[0].offset == messages[-1].offset:
