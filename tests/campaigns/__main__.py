@@ -16,7 +16,7 @@ CHOICES = {
     "campaign": {step.name: step for step in CAMPAIGNS},
     "bench": {step.name: step for step in BENCHMARKS},
 }
-"""The steps of each make target, by name."""
+"""The steps that ``make campaign`` and ``make bench`` can run, by target and then by name."""
 
 
 def commands(step: Step, variables: Mapping[str, str]) -> list[list[str]]:

@@ -293,7 +293,7 @@ BENCHMARKS = [
     ),
     _GROWTH,
 ]
-"""What ``make bench`` offers."""
+"""The benchmarks that ``make bench`` can run."""
 
 _README_BENCHMARKS = [
     replace(step, name=f"bench-{step.name}", command=f"{step.command} --rounds 3 --write", prints_result=False)
@@ -656,4 +656,4 @@ CAMPAIGNS = [
         by_hand=ByHand(hint="only on Debian 12 with cgroup v1"),
     ),
 ]
-"""What ``make campaign`` offers."""
+"""The campaigns that ``make campaign`` can run."""

@@ -18,11 +18,11 @@ from tests.campaigns.mutation.changes import merge_base
 from tests.campaigns.mutation.workspace import Workspace, exclusive, run_pytest
 
 WORKERS_MAX = 4
-"""As in ``make test``."""
+"""The maximum number of pytest workers, which is the same as in ``make test``."""
 
 
 def print_selection(selection: Selection) -> None:
-    """Print what will run, and where the index could not answer."""
+    """Print what will run, and which tests may be missed because the index is incomplete or stale."""
     for sentence in selection.unmapped:
         print(f"Not mapped: {sentence}")
     if selection.stale:
@@ -38,8 +38,8 @@ def print_selection(selection: Selection) -> None:
 def run(root: Path, selection: Selection) -> int:
     """Run the chosen tests, and return pytest's exit code.
 
-    The nearest files get a run of pytest before the others, because most failures come sooner than all files are
-    imported.
+    The test files nearest to the change run first, in a pytest process of their own. Most failures are in those files,
+    and would otherwise be reported only after all files have been imported.
     """
     with TemporaryDirectory() as directory:
         chosen = Path(directory, "chosen.json")

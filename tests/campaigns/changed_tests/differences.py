@@ -51,7 +51,8 @@ class Differences:
         function = probe.partition(" ")[0]
         if function.partition(":")[0] in self.modules:
             return True
-        # The probe may be from a third version of the function, whose statements cannot be compared.
+        # The probe may come from an index of an older version of the function. Such a probe cannot be compared, so it
+        # counts as affected if its function has changed.
         return self.probes.get(probe, function in self.functions)
 
     def _add_probes(self, name: str, function: Function | None, other: Function | None) -> None:

@@ -1,4 +1,7 @@
-"""A pytest plugin that runs only the chosen tests. Unlike node ids as arguments, it accepts those that are gone."""
+"""A pytest plugin that runs only the chosen tests.
+
+pytest fails if a node id on its command line no longer exists. This plugin ignores such ids.
+"""
 
 from __future__ import annotations
 

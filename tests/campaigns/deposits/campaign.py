@@ -77,7 +77,7 @@ class Run(NamedTuple):
             return Outcome(_committed(engine), db.scalar(select(Account.balance)) or 0, freezes_seen, losses)
 
     def _plan(self, rng: random.Random) -> list[dict[str, str]]:
-        """Return each depositor's freezes. The steps take turns, so that few freezes cover them all."""
+        """Return each depositor's freezes. The steps are used in rotation, so a few freezes cover every step."""
         steps = ("checked", *STEPS) if self.freezes_everywhere else STEPS
         plans: list[dict[str, str]] = [{} for _ in range(self.processes)]
         numbers = rng.sample(range(self.deposits // self.processes * 3 // 4), self.freezes)
@@ -114,7 +114,7 @@ class Run(NamedTuple):
 
 
 def _has_stopped(process: subprocess.Popen[str]) -> bool:
-    """Return True once for each stop. The exit status is left for ``Popen`` to collect."""
+    """Return True once each time that the process stops. ``Popen`` can still collect its exit status."""
     try:
         return os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOHANG) is not None
     except ChildProcessError:

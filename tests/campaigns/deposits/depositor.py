@@ -67,7 +67,7 @@ class Depositor:
                 self._done += 1
             except SessionLostError:
                 print("lost", flush=True)
-                # The lock may have been lost after the commit.
+                # The lock may have been lost after the commit, so ask the database how many deposits were made.
                 with self._engine.connect() as db:
                     self._done = db.scalar(select(func.count()).where(Entry.pid == os.getpid())) or 0
 
@@ -87,7 +87,8 @@ class Depositor:
     def session(self, *, as_leader: bool = False) -> Callable[[], object]:
         svc, sessions = sync.Service("bank", endpoints=self._endpoint, ttl=TTL), sessionmaker(self._engine)
         election = sync.Election(svc.client, LOCK, ttl=TTL)
-        # An engine's own listeners run after the library's check.
+        # An engine's own listeners run after the library's check, so this one can freeze between that check and the
+        # commit.
         event.listen(self._engine, "commit", lambda _: self._reach("checked"))
 
         def deposit() -> None:

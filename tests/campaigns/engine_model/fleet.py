@@ -102,20 +102,20 @@ class Program:
         raise NotImplementedError
 
     def on_started(self, worker: Worker) -> None:
-        """Its service has started."""
+        """Called when a worker's service has started."""
 
     def on_invalid_settings(self, worker: Worker, error: ConfigInvalidError) -> None:
-        """Its service has not started, because it rejects the stored settings. It is about to be restarted."""
+        """Called when a worker's service rejects the stored settings and fails to start, before its restart."""
         raise error
 
     def on_drain(self, worker: Worker) -> None:
-        """It is asked to stop."""
+        """Called when a worker is asked to stop."""
 
     def on_exit(self, worker: Worker, culprit: object) -> None:
-        """It is about to end, gracefully or not."""
+        """Called before a worker exits, gracefully or not."""
 
     def on_outage(self, process: Process, seconds: float) -> None:
-        """It is about to be cut off, or some of its requests or watches are."""
+        """Called before a process, or some of its requests or watches, is cut off from the store."""
 
     def on_clock_step(self) -> None:
         """A wall clock is about to change."""

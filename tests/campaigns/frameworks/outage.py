@@ -100,7 +100,8 @@ def start(harness: Harness, way: Way) -> str:
 
     until(lambda: len(site.waiting()) >= way.processes, site.log)
     assert way.row != TORNADO or not site.accepts_connections()
-    # The process cannot read the store before its settings are there, because it would rightly start on its default.
+    # Freeze the process while its settings are stored. If it read the empty store first, it would correctly start with
+    # the default settings.
     os.killpg(site.program.pid, signal.SIGSTOP)
     _store_settings(harness)
     os.killpg(site.program.pid, signal.SIGCONT)
@@ -138,7 +139,8 @@ class _Site:
         self._way = way
         self._port = free_port()
         self._known: set[int] = set()
-        # These two must also start once while the store is up, and would not try again on a busy machine.
+        # Hypercorn and uWSGI must also start once while the store is up, and they do not retry. They get a longer
+        # timeout, so that a busy machine does not fail that start.
         timeout = "5s" if way.row in (HYPERCORN, UWSGI) else "1s"
         words = way.command.format(port=self._port).split()
         self.program = harness.run(*words, PORT=str(self._port), API=way.api, KVCTL_COMMAND_TIMEOUT=timeout)

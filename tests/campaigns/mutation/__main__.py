@@ -37,7 +37,8 @@ EQUIVALENT = Path(__file__).with_name("equivalent.toml")
 def seed_of(root: Path) -> int:
     """Return the seed of a checkout's commit.
 
-    Uncommitted tests change the seed too. Otherwise a sample would be scored with the tests of its own survivors.
+    Uncommitted tests change the seed too. Otherwise, after tests were added for a sample's surviving mutants, the same
+    sample would be drawn again and score too high.
     """
     tests = fingerprint(root, ("tests/*.py",), with_docstrings=True)
     return zlib.crc32(f"{git(root, 'rev-parse', 'HEAD')} {tests}".encode())

@@ -48,7 +48,7 @@ class Route(Enum):
 
     @property
     def ends_http2(self) -> bool:
-        """Whether a proxy answers the application's pings."""
+        """Whether a proxy terminates HTTP/2, so that the proxy and not a member answers the application's pings."""
         return self in (Route.HAPROXY_HTTP2, Route.NGINX)
 
 

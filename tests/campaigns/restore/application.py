@@ -24,7 +24,11 @@ DATABASE_FILE = "shop.db"
 HOLD_SECONDS = 0.2
 
 ORDER_SECONDS = 2.0
-"""An old backup repeats all orders so far, while new ones arrive. At a higher rate, a busy machine never catches up."""
+"""The pause between orders.
+
+After an old backup is restored, all earlier orders are handled again while new ones arrive. With a shorter pause, a
+busy machine would never catch up.
+"""
 
 logger = logging.getLogger("application")
 
@@ -58,7 +62,10 @@ def record(kind: str, subject: str, number: int = 0) -> None:
 
 @contextmanager
 def exclusively(right: str) -> Iterator[None]:
-    """Hold a file lock for as long as this process believes that it has a right. Record it if another one does too."""
+    """Hold a file lock while this process believes that it is the only holder of ``right``.
+
+    If another process has the file lock already, record that there are two holders.
+    """
     with open(f"{right}.lock", "w") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

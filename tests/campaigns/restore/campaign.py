@@ -52,7 +52,7 @@ class Campaign:
         self._backups: list[Path] = []
 
     def run(self, restores: int) -> Outcome:
-        """Restore the cluster so many times, and check the history. Raise ``AssertionError`` if a worker is stuck."""
+        """Restore the cluster ``restores`` times and check the history. A stuck worker raises ``AssertionError``."""
         with self._engine.connect() as connection:
             connection.exec_driver_sql("PRAGMA journal_mode=WAL")
         application.metadata.create_all(self._engine)

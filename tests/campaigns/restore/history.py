@@ -30,7 +30,7 @@ def missing_effects(facts: Sequence[Fact]) -> set[Fact]:
 
 
 def violations(facts: Sequence[Fact]) -> list[str]:
-    """Return a line for each broken guarantee, in a history that has come to rest."""
+    """Return a line for each broken guarantee. The workers must have finished all pending work."""
     found = [f"never applied: {fact}" for fact in sorted(missing_effects(facts))]
     effects = Counter(fact for fact in facts if fact.kind in EFFECTS)
     found += [f"applied twice: {fact}" for fact, count in effects.items() if count > 1]

@@ -15,7 +15,7 @@ SERVER = ("kvserver", "pyproject.toml", ".ci/constraints.txt")
 """The server and its dependencies."""
 
 PRODUCT = (*SERVER, "recipes")
-"""The inputs of most long steps. They leave out the tests and the manual, so that a correction there is cheap."""
+"""The inputs of most long steps. Tests and the manual are left out, so editing them does not rerun those steps."""
 
 EVERYTHING = (".",)
 

@@ -283,7 +283,7 @@ def import_graph():
 
 
 def imported_modules(graph, package: str) -> set[str]:
-    """Return all that a campaign can import, also within functions, and the packages that contain those modules."""
+    """Return the modules that a campaign can import, also inside functions, and their parent packages."""
     # The search starts at every module of the campaign, because the fuzzer imports its targets by name.
     waiting = {module for module in graph.find_descendants(package) if ".test_" not in module}
     found = set()

@@ -102,8 +102,9 @@ class History:
     """What one group has done with one message, since the last seek that replayed it.
 
     Attributes:
-        raced_seek: Whether it was published or deleted during a seek, which may or may not have covered it.
-        is_ignored: Whether no member has declared its kind at some time, so that it may be settled without a call.
+        raced_seek: Whether the message was published or deleted during a seek, which may or may not have covered it.
+        is_ignored: Whether at some time no member declared the message's kind, so that the group may have settled the
+            message without calling a handler.
     """
 
     attempts: list[Attempt] = field(default_factory=list)

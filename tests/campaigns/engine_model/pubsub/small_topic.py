@@ -54,7 +54,7 @@ class SmallTopic(PubSub):
 
 
 def _adapt(step: Step) -> Step:
-    """Remove the declared limits, and the seeks, which ask for messages that were handled already."""
+    """Return the step without declared limits, and without a seek, which would replay handled messages."""
     if isinstance(step, Deploy):
         return replace(step, release=replace(step.release, limits=None))
     return replace(step, seek=None) if isinstance(step, Downtime) else step

@@ -33,7 +33,7 @@ def note_start(old, new):
 
 @svc.task
 def work() -> None:
-    """``serve()`` needs a handler."""
+    """Do nothing. This task exists because ``serve()`` needs at least one handler."""
 
 
 def respond(path):
@@ -124,7 +124,8 @@ def run_command(method):
 def run_celery():
     from celery import Celery, signals
 
-    # Celery logs the error of a signal's handler, and would go on without the service.
+    # Celery only logs an error in a signal handler, so the worker becomes ready even if the service fails to start.
+    # Exit in that case.
     signals.worker_ready.connect(lambda **_: sys.exit(1), weak=False)
     signals.worker_init.connect(lambda **_: svc.start(), weak=False)
     Celery(broker="memory://").worker_main(["worker", "--concurrency=1"])
