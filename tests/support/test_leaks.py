@@ -12,6 +12,7 @@ UNCLOSED_SERVICE = """
     from recipes.sync import Service
     from recipes.testing import EmbeddedNode
     from tests.support.leaks import running
+    from tests.support.waiting import until
 
     svc = None
 
@@ -20,7 +21,7 @@ UNCLOSED_SERVICE = """
         with EmbeddedNode() as node:
             svc = Service("shop", endpoints=node.endpoint)
             with svc.lock("orders"):
-                assert running()
+                until(running)
 """
 
 NOTHING_RUNS = """

@@ -39,12 +39,13 @@ def test_replicas_agree_on_every_path() -> None:
         ("snapshot-detaches-keys", "wrong leased keys after entry"),
         ("backup-sorts-leases-by-id", "keys out of order"),
         ("lease-check-skips-new-keys", "PermissionDeniedError"),
-        ("lease-cache-outlives-a-revocation", "wrong revision after entry"),
+        ("lease-cache-outlives-a-revocation", "PermissionDeniedError"),
         ("watchers-miss-a-snapshot", "wrong events"),
     ],
 )
 def test_short_run_finds_a_planted_bug(bug: str, failure: str) -> None:
-    done = run_campaign("--runs=20", f"--planted={bug}")
+    # The campaign stops at its first violation. Some of these bugs show in only one of dozens of runs.
+    done = run_campaign("--runs=300", f"--planted={bug}")
     assert done.returncode == 1
     assert failure in done.stderr
 

@@ -31,8 +31,8 @@ async def following(kv, owner):
 async def skip(owner, message):
     """Store a skip request, and wait until the member has it."""
     written = await owner.kv.put(SKIPS + message.id, str(message.offset))
-    requests = owner.controls._mirror.state
-    await eventually(lambda: any(request.mod_revision == written.revision for request in requests.values()))
+    # Wait for the revision and not for the key, which the shard's commit can delete again between two polls.
+    await eventually(lambda: owner.controls._mirror.revision >= written.revision)
 
 
 async def retry(owner):

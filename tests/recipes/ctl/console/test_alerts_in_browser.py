@@ -152,6 +152,7 @@ def member(number, *, metrics=None, seconds=0, **status):
 
 CROWDED = SpaceReport(10**9, is_auto=True, pressure_compactions=1, usage=0.9, disk_usage=0.9)
 NEGLECTED = MemberMetrics({"cert-file": 20}, BackupState(is_scheduled=True, has_failed=True), CROWDED)
+LEARNER = replace(reading(2, None).member, is_learner=True)
 
 CLUSTERS = [
     ([reading(1, None)], [], ReportResponse()),
@@ -167,6 +168,7 @@ CLUSTERS = [
         ReportResponse(),
     ),
     ([member(1, metrics=MemberMetrics(backups=BackupState()))], [], ReportResponse()),
+    ([reading(1, 1), replace(reading(2, None), member=LEARNER)], [], ReportResponse()),
 ]
 """What the members say: their states, the alarms and the report of self-healing."""
 
