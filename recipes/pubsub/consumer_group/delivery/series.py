@@ -89,6 +89,9 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         self._timer.cancel()
         self._shard.partition.lost.remove_callback(self.cut)
         self._shard.take_back(self._place)
+        # Only the first message's task is watched from its start. A later one may have been cancelled before it began.
+        if self._place and not self._is_plain and self._task is not None:
+            self._task.add_done_callback(self._task_ended)
         if self._handler.timeout is not None:
             super()._start_timeout(self._handler.timeout - (now() - self._began_at))
 
@@ -103,25 +106,24 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         if not is_same and not self._may_switch_to(handler, item):
             return False
         time = now()
-        with self._lock:
-            handled = self._delivery
-            if self._is_cut or time >= self._ends_at or handled._settled:
-                return False
-            handled._settled = True
-            self._place = place
-            self._delivery = delivery
-            self._handler = handler
-            self.item = item
-            self._signal = StopSignal(self._runner)
-            self._began_at = time
-            # Here, tracing only records metrics, because series are not used while spans are recorded.
-            if self._is_traced:
-                trace = handled._trace
-                if trace.pass_to(delivery.message, delivery.message.id):
-                    delivery._cached_trace = trace
-                else:
-                    trace.end()
-                    self._begin_trace(has_span=False)
+        handled = self._delivery
+        if self._is_cut or time >= self._ends_at or handled._settled:
+            return False
+        handled._settled = True
+        self._place = place
+        self._delivery = delivery
+        self._handler = handler
+        self.item = item
+        self._signal = StopSignal(self._runner)
+        self._began_at = time
+        # Here, tracing only records metrics, because series are not used while spans are recorded.
+        if self._is_traced:
+            trace = handled._trace
+            if trace.pass_to(delivery.message, delivery.message.id):
+                delivery._cached_trace = trace
+            else:
+                trace.end()
+                self._begin_trace(has_span=False)
         return True
 
     def _may_switch_to(self, handler: Handler[Any], item: object) -> bool:
@@ -143,8 +145,9 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         while True:
             result = copy_context().run(with_own_locks, self._call_current)
             is_finished = result is None or not inspect.iscoroutine(result)
-            if not (is_finished and self._advance()):
-                return result
+            with self._lock:
+                if not (is_finished and self._advance()):
+                    return result
             current_stop.set(self._signal)
 
     def _call_current(self) -> object:
@@ -154,9 +157,10 @@ class SeriesAttempt(DeliveryAttempt[Any]):
 
     def _end(self, error: BaseException | None) -> None:
         if error is None and not self._is_plain and self._advance():
-            self._leave_task()
+            if self._place == 1:
+                self._leave_task()
             self._context = self._runner.context.copy()
-            self._run_on_loop(self._call_async(self._handler.function, self.item))
+            self._task = self._create_task(self._call_async(self._handler.function))
         else:
             self.cut()
             super()._end(error)

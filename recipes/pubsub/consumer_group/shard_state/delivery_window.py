@@ -14,7 +14,7 @@ commits, and shrinks for slow ones, because after a crash all these messages are
 one batch.
 """
 
-SERIES_PER_WINDOW = 8
+SERIES_PER_WINDOW = 4
 """A series takes this fraction of the window, so only a quick handler gets long ones."""
 
 
