@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, Generic, TypeAlias, TypeVar, cast
 
 from recipes._core.blocking.blocking_block import entering, leave
 from recipes._core.blocking.blocking_call import finish, run, start_task
 from recipes._core.blocking.with_statement import watched
+from recipes._runtime.arguments import check_timeout
 from recipes._runtime.event_loops.background import post
 from recipes._runtime.event_loops.concurrency import runs_greenlets
 from recipes._runtime.event_loops.forking import Origin
@@ -66,7 +68,10 @@ def _without_waiting(work: Coroutine[Any, Any, T]) -> T:
     raise AssertionError(f"{work!r} is marked any_thread, but it waits")
 
 
-def _buffered(take: TakeBuffered[T] | None) -> T | None:
+def buffered(take: TakeBuffered[T] | None, timeout: float | timedelta | None = None) -> T | None:
+    """Return the next item if it is already in memory. A timeout is only validated."""
+    if timeout is not None:
+        check_timeout(timeout)
     # Waiting for the loop is what gives other greenlets their turn, so they would stall during a long replay.
     return None if take is None or runs_greenlets() else take()
 
@@ -77,7 +82,7 @@ def advance(items: AsyncIterator[T], take_buffered: TakeBuffered[T] | None = Non
     Raises:
         StopIteration: there is none.
     """
-    if (item := _buffered(take_buffered)) is not None:
+    if (item := buffered(take_buffered)) is not None:
         return item
 
     async def work() -> T:
@@ -103,7 +108,7 @@ class Stream(Iterator[T]):
         return self._origin.is_parent and self._turn.locked()
 
     def __next__(self) -> T:
-        if not self._turn.locked() and (item := _buffered(self._take_buffered)) is not None:
+        if not self._turn.locked() and (item := buffered(self._take_buffered)) is not None:
             return item
 
         async def work() -> T:

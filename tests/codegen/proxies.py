@@ -44,8 +44,8 @@ STARTED_ON_CALLING_THREAD = {
 }
 """By class, the methods that follow the rules of :mod:`recipes._runtime.event_loops.loop_bypass`."""
 
-BUFFERED = {"Subscriber": {"__anext__", "messages"}}
-"""By class, the iterators that take an item on the calling thread if it has already been read."""
+BUFFERED = {"Subscriber": {"__anext__", "messages", "next"}}
+"""By class, the methods that take an item on the calling thread if it has already been read."""
 
 RELEASING = frozenset({"ack", "close", "leave", "nack", "reject", "release", "resign", "revoke_lease"})
 """The names of methods that give up something held, and that must therefore start even after an interrupt."""
@@ -357,6 +357,9 @@ class ClassWriter:
             self.module.bridge.add(run)
             options = ", is_wait=True" if key in WAITING else ""
             work = f"{run}(self._inner.{key}({handed}){options})"
+            if take_buffered:
+                self.module.bridge.add("buffered")
+                work = f"buffered(self._inner._take_buffered, {handed}) or {work}"
         else:
             work = self.called(key, handed, any_thread="any_thread" in decorators)
         if key == "__iter__" and self.has_proxy(member, node.returns):

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.pubsub import subscriber as source
 from recipes.sync._runtime.lifecycle import Reader
-from recipes.sync.bridge import Stream, advance, as_listener, call, entering, run
+from recipes.sync.bridge import Stream, advance, as_listener, buffered, call, entering, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -74,7 +74,7 @@ class Subscriber(Reader):
             TimeoutError: no message arrived within the timeout. The subscription stays open.
             ForkedError: the subscription was opened in the parent process.
         """
-        return run(self._inner.next(timeout))
+        return buffered(self._inner._take_buffered, timeout) or run(self._inner.next(timeout))
 
     def __next__(self) -> Message | Resync:
         return advance(self._inner, self._inner._take_buffered)
