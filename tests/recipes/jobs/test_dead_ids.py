@@ -171,6 +171,14 @@ async def test_pool_expires_its_results_by_default_but_not_its_dead_letters(kv: 
     assert bool(letter.lease_id) == bool(options.get("keep"))
 
 
+async def test_commit_without_dead_letters_starts_no_count(kv: Client) -> None:
+    topic = Topic(kv, "t")
+    await topic.publish("x")
+    async with asyncio.timeout(SECONDS_MAX), topic.consume("g", shards=1) as group:
+        await (await anext(group)).ack()
+        assert group._letters._count._counting is None
+
+
 @pytest.mark.parametrize("limit", ["MANY_LETTERS", "MANY_BYTES"])
 @pytest.mark.parametrize("kind", ["queue", "group"])
 async def test_pile_is_a_problem_until_it_is_removed(kv: Client, monkeypatch, caplog, kind: str, limit: str) -> None:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from itertools import islice
+from itertools import islice, repeat
 
 import pytest
 
 from recipes.sync import Topic
 from tests.recipes.sync.test_local_reads import blocked_loop
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.one_server_suffices
 
@@ -20,7 +21,11 @@ def topic(client):
     return Topic(client, "orders")
 
 
-@pytest.mark.parametrize("iterate", [iter, lambda subscriber: subscriber.messages()], ids=["subscriber", "messages"])
+@pytest.mark.parametrize(
+    "iterate",
+    [iter, lambda subscriber: subscriber.messages(), lambda subscriber: map(subscriber.next, repeat(SECONDS_MAX))],
+    ids=["subscriber", "messages", "next"],
+)
 def test_rest_of_a_page_needs_no_event_loop_and_the_offset_follows_whole_batches(topic, iterate):
     first, second = topic.publish_many(["a", "b"]), topic.publish_many(["c", "d"])
     with topic.subscribe(replay=True) as subscriber:
@@ -29,6 +34,15 @@ def test_rest_of_a_page_needs_no_event_loop_and_the_offset_follows_whole_batches
         with blocked_loop():
             delivered = [(message.text, subscriber.offset) for message in islice(messages, 3)]
     assert delivered == [("b", first), ("c", first), ("d", second)]
+
+
+def test_invalid_timeout_is_rejected_although_a_message_is_buffered(topic):
+    topic.publish_many(["a", "b"])
+    with topic.subscribe(replay=True) as subscriber:
+        subscriber.next()
+        with pytest.raises(ValueError, match="timeout"):
+            subscriber.next(-1)
+        assert subscriber.next().text == "b"
 
 
 def test_closed_stream_ends_and_leaves_its_messages_to_the_subscriber(topic):

@@ -8,7 +8,7 @@ Each message still gets a call of its own, with its own task or lock owner, cont
 timeout. Anything but a success first *cuts* the series: the earlier messages are settled, the current one is in flight,
 and the later ones return. From then on this is an ordinary attempt, so failures need no code here.
 
-Hot path: the ``coordination`` and ``calls`` benchmarks cover it.
+This is a hot path, which the ``coordination`` benchmark covers.
 """
 
 from __future__ import annotations
@@ -89,14 +89,18 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         self._timer.cancel()
         self._shard.partition.lost.remove_callback(self.cut)
         self._shard.take_back(self._place)
-        # Only the first message's task is watched from its start. A later one may have been cancelled before it began.
+        # A done callback notices a task that is cancelled before it begins, or interrupted by Ctrl-C. The tasks after
+        # the first get theirs only now, because most of them succeed before the cut.
         if self._place and not self._is_plain and self._task is not None:
             self._task.add_done_callback(self._task_ended)
         if self._handler.timeout is not None:
             super()._start_timeout(self._handler.timeout - (now() - self._began_at))
 
     def _advance(self) -> bool:
-        """After a success, make the next message the current one. Return False if the attempt ends instead."""
+        """After a success, make the next message the current one. Return False if the attempt ends instead.
+
+        A handler's thread must hold the lock while it calls this.
+        """
         place = self._place + 1
         if place == len(self._messages) or self._runner.lane.must_yield():
             return False
