@@ -148,14 +148,9 @@ NextAttempt: TypeAlias = Callable[[ReadyShards, Runner[Any]], Attempt[Any] | Non
 """Returns the attempt for a free slot, or None if no message is waiting."""
 
 
-def one_by_one(handler_for: Callable[[Delivery], Handler[Delivery]]) -> NextAttempt:
-    """Give each delivery to the handler that is chosen for it."""
-    return partial(ReadyShards.take_attempt, choose=lambda delivery: (handler_for(delivery), delivery))
-
-
-def message_by_message(handler: Handler[Message]) -> NextAttempt:
-    """Give each message to a handler."""
-    return partial(ReadyShards.take_attempt, choose=lambda delivery: (handler, delivery.message))
+def one_by_one(choose: Choose) -> NextAttempt:
+    """Give each message to the handler that is chosen for it."""
+    return partial(ReadyShards.take_attempt, choose=choose)
 
 
 def in_batches(handler: Handler[Batch], size: int, is_retried: Callable[[Exception], bool]) -> NextAttempt:

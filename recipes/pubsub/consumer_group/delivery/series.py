@@ -161,6 +161,7 @@ class SeriesAttempt(DeliveryAttempt[Any]):
 
     def _end(self, error: BaseException | None) -> None:
         if error is None and not self._is_plain and self._advance():
+            # Only the first message's task has a done callback to remove.
             if self._place == 1:
                 self._leave_task()
             self._context = self._runner.context.copy()
