@@ -13,6 +13,7 @@ from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes import Message, Resync, Topic
 from recipes.errors import UnavailableError
 from recipes.pubsub import subscriber as subscriber_module
+from recipes.pubsub.read_ahead import ReadAhead
 from tests.recipes.pubsub.test_topic import texts
 from tests.support.interceptor import intercept
 from tests.support.waiting import SECONDS_MAX, eventually
@@ -87,6 +88,20 @@ async def test_each_page_is_read_once_and_a_fresh_read_precedes_the_watch(replay
     await producer.publish("new")
     assert await texts(replay, 1) == ["new"]
     assert pages.requested == 8
+
+
+async def test_early_request_is_flushed_before_the_caller_continues():
+    flushed = []
+
+    async def read():
+        # A connection sends its requests in the next iteration of the event loop.
+        asyncio.get_running_loop().call_soon(flushed.append, "request")
+        return "page"
+
+    ahead = ReadAhead()
+    await ahead.start(read)
+    assert flushed == ["request"]
+    assert await ahead.take() == "page"
 
 
 async def test_failed_early_read_is_repeated_without_a_warning(replay, pages, caplog):
