@@ -59,6 +59,13 @@ def inner_client(client: object) -> Client:
 
 def wrap(value: object) -> object:
     """Wrap a result in its blocking proxy. Plain values are returned unchanged."""
+    kind = type(value)
+    if kind not in _proxies:
+        _proxies[kind] = cast("type[BlockingProxy] | None", registry.find(kind))
+    if (proxy_type := _proxies[kind]) is not None:
+        proxy = proxy_type.__new__(proxy_type)
+        proxy._inner = value
+        return proxy
     if isinstance(value, asyncio.Event):
         return Event(value)
     if isinstance(value, tuple):
@@ -67,15 +74,7 @@ def wrap(value: object) -> object:
         return [wrap(item) for item in value]
     if isinstance(value, dict):
         return {key: wrap(item) for key, item in value.items()}
-    kind = type(value)
-    if kind not in _proxies:
-        _proxies[kind] = cast("type[BlockingProxy] | None", registry.find(kind))
-    proxy_type = _proxies[kind]
-    if proxy_type is None:
-        return value
-    proxy = proxy_type.__new__(proxy_type)
-    proxy._inner = value
-    return proxy
+    return value
 
 
 _proxies: dict[type, type[BlockingProxy] | None] = {}

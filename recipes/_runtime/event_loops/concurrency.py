@@ -77,6 +77,8 @@ def _on_gevent_event(event: object) -> None:
 
 def runs_greenlets() -> bool:
     """Return whether a blocking wait could stall greenlets. A program may use them without any patch."""
+    if "gevent" not in sys.modules:
+        return False
     get_hub = getattr(sys.modules.get("gevent._hub_local"), "get_hub_if_exists", None)
     return get_hub is not None and (uses_gevent() or get_hub() is not None)
 

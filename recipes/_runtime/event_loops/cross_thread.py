@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from functools import partial
-from typing import Any, Generic, TypeVar
+from types import coroutine
+from typing import Any, Generic, TypeVar, cast
 
 from kvserver.system.clock import continuous_time as now
 from recipes._runtime.busy_handlers import is_in_log_handler
@@ -26,6 +27,12 @@ IN_LOG_HANDLER = (
     "this call would deadlock: a logging handler cannot call the recipes for a record from their event loop; "
     "put the handler behind a QueueHandler, or make it skip the library's records"
 )
+
+
+@coroutine
+def _resumed(work: Any) -> Generator[Any, Any, Any]:
+    """Await a coroutine that has begun on the calling thread. A plain ``await`` refuses such a coroutine."""
+    return (yield from work)
 
 
 class RemoteCall(Generic[T]):
@@ -45,7 +52,7 @@ class RemoteCall(Generic[T]):
 
     def __init__(self, on_end: Callable[[], object]) -> None:
         self._on_end = on_end
-        self.task: asyncio.Task[T] | None = None
+        self.task: asyncio.Task[None] | None = None
         self.has_started = False
         self.has_succeeded = False
         self.has_failed = False
@@ -53,19 +60,25 @@ class RemoteCall(Generic[T]):
     def start(self, work: Coroutine[Any, Any, T]) -> None:
         """Run a coroutine in a new task."""
         self.has_started = True
-        self.task = asyncio.get_running_loop().create_task(work)
-        self.task.add_done_callback(self._on_task_done)
+        on_failure = partial(self._on_task_failed, work)
+        self.task = asyncio.get_running_loop().create_task(self._run(work, on_failure))
+        self.task.add_done_callback(on_failure)
 
-    def _on_task_done(self, task: asyncio.Task[T]) -> None:
+    async def _run(self, work: Coroutine[Any, Any, T], on_failure: Callable[[Any], None]) -> None:
+        # The task reports its own result, because a done callback would run one turn of the loop later.
+        result = await (_resumed(work) if getattr(work, "cr_suspended", False) else work)
+        assert self.task is not None
+        self.task.remove_done_callback(on_failure)
         # Drop the task here, so that it is freed on the loop's thread. On the caller's thread, an interrupt that
         # arrived during one of its finalizers would be swallowed.
         self.task = None
-        if task.cancelled():
-            self._fail(asyncio.CancelledError())
-        elif (error := task.exception()) is not None:
-            self._fail(error)
-        else:
-            self._succeed(task.result())
+        self._succeed(result)
+
+    def _on_task_failed(self, work: Coroutine[Any, Any, T], task: asyncio.Task[None]) -> None:
+        # A task that is cancelled before its first step has never started the coroutine.
+        work.close()
+        self.task = None
+        self._fail(asyncio.CancelledError() if task.cancelled() else cast(BaseException, task.exception()))
 
     def execute(self, function: Callable[[], T]) -> None:
         """Call a function that does not block."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import inspect
 import threading
 from contextlib import nullcontext
 from unittest.mock import Mock
@@ -13,6 +14,7 @@ import pytest
 from recipes._runtime.event_loops import cross_thread
 from recipes._runtime.event_loops.background import background_loop
 from recipes._runtime.event_loops.cross_thread import run_blocking, run_on_loop
+from recipes._runtime.event_loops.loop_bypass import to_loop
 from tests.support.waiting import eventually
 
 
@@ -55,6 +57,43 @@ async def test_coroutine_run_on_another_threads_loop_returns_its_result_and_can_
     with pytest.raises(asyncio.CancelledError):
         await waiting
     await eventually(ended.is_set)
+
+
+@pytest.mark.asyncio
+async def test_result_is_reported_once_in_the_turn_in_which_the_coroutine_returns() -> None:
+    events = []
+
+    async def work() -> str:
+        asyncio.get_running_loop().call_soon(events.append, "next turn")
+        return "done"
+
+    call = cross_thread.RemoteCall(lambda: events.append((call.result(), call.task)))
+    call.start(work())
+    await asyncio.wait({call.task})
+    assert events == [("done", None), "next turn"]
+
+
+@pytest.mark.asyncio
+async def test_call_that_is_cancelled_before_its_first_step_fails_and_closes_its_coroutine() -> None:
+    ended = asyncio.Event()
+    work = fail(AssertionError("it has started"))
+    call = cross_thread.RemoteCall(ended.set)
+    call.start(work)
+    call.cancel()
+    await ended.wait()
+    assert (inspect.getcoroutinestate(work), call.task) == (inspect.CORO_CLOSED, None)
+    with pytest.raises(asyncio.CancelledError):
+        call.result()
+
+
+def test_coroutine_that_has_begun_on_the_calling_thread_continues_on_the_loop() -> None:
+    async def work() -> asyncio.AbstractEventLoop:
+        await to_loop()
+        return asyncio.get_running_loop()
+
+    begun = work()
+    begun.send(None)
+    assert run_blocking(begun, background_loop()) is background_loop()
 
 
 @pytest.mark.parametrize("has_ended", [False, True])

@@ -35,6 +35,16 @@ def test_background_event_loop_runs_a_callback_although_its_wakeup_socket_is_ful
     loop.run_until_stopped()
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="the proactor reads its wakeups in another way")
+def test_background_event_loop_discards_its_wakeups_and_tolerates_a_spurious_one(loop: ResilientLoop) -> None:
+    for _ in range(3):
+        loop.call_soon_threadsafe(loop.stop)
+    loop.run_forever()
+    with pytest.raises(BlockingIOError):
+        loop._ssock.recv(1)
+    loop._read_from_self()
+
+
 def test_background_event_loop_timers_ignore_a_mocked_monotonic_clock(loop: ResilientLoop) -> None:
     clock = Mock(side_effect=[])
     real = time.monotonic
