@@ -123,6 +123,17 @@ async def test_grpc_client_flushes_each_full_batch_of_calls_without_waiting_for_
 
 
 @both_loops
+async def test_grpc_client_flushes_a_call_on_request_and_still_sends_after_an_invalid_one() -> None:
+    async with serving() as service, connected(service) as client, asyncio.timeout(60):
+        call = client.unary(b"/test.Echo/Echo", b"alone", flush=True)
+        assert not client._out
+        assert await call == b"alone"
+        with pytest.raises(TypeError):
+            client.unary(b"/test.Echo/Echo", None, flush=True)
+        assert await _echo_many(client, 2) == 2
+
+
+@both_loops
 async def test_grpc_server_counts_bytes_streams_and_connections_under_concurrent_calls() -> None:
     async with serving() as service, connected(service) as client:
         answers = await asyncio.gather(*[client.unary(b"/test.Echo/Echo", b"%d" % number) for number in range(3000)])
