@@ -84,7 +84,7 @@ def test_lock_starts_no_watch_after_its_event_loop_was_shut_down(
             an_hour_later = loop.time() + 3601
             with monkeypatch.context() as patch:
                 patch.setattr(loop, "time", lambda: an_hour_later)
-                for _ in range(2):
+                for _ in range(4):
                     await asyncio.sleep(0)
             assert "recipes-watch" not in {task.get_name() for task in asyncio.all_tasks()}
 

@@ -203,6 +203,7 @@ async def test_unreleased_lock_does_not_reconnect_the_closed_client_of_a_service
         return asyncio.get_running_loop().call_later(NEVER, start)
 
     monkeypatch.setattr(leased_key, "start_later", start_later)
+    monkeypatch.setattr(leased_key, "start_on_shared_timer", start_later)
     async with svc:
         lock = Lock(svc.client, "report")
         await lock.acquire()

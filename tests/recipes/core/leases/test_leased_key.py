@@ -54,6 +54,7 @@ class OwnedKey(LeasedKey):
 def timers(monkeypatch: pytest.MonkeyPatch) -> Clock:
     timers = Clock()
     monkeypatch.setattr(leased_key, "start_later", timers.call_later)
+    monkeypatch.setattr(leased_key, "start_on_shared_timer", timers.call_later)
     return timers
 
 
