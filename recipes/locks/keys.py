@@ -1,6 +1,6 @@
 """Key layout of locks, elections and semaphores.
 
-They have no root: a contender's key is ``<name>/<lease in hex>-<random>``, for any name. Read-write locks and
+They have no common prefix: a contender's key is ``<name>/<lease in hex>-<random>``, for any name. Read-write locks and
 semaphores insert a segment after the name. The permit of a service's lock ends in ``-of-<limit>``, and the key of an
 election's candidate in ``-elect``.
 """

@@ -1,9 +1,10 @@
 """``@svc.locked(..., shield=True)``: a function that finishes under its lock, although its caller is cancelled.
 
-``asyncio.run`` ends by cancelling every task, including that of a shielded function. Its lock then stays until the
-calls that it has passed to an executor or to AnyIO's threads have returned.
+``asyncio.run`` ends by cancelling every task, including that of a shielded function. If that function is waiting for a
+call in an executor or on one of AnyIO's threads, its lock stays held until that call returns. Any other thread that the
+function has started continues without the lock.
 
-Any other thread continues without the lock. The shield has these limits too:
+The shield has these limits too:
 
 - A call that is still waiting for the lock is cancelled immediately.
 - A handler that outlasts its ``timeout`` or the drain period may be retried, even if it then finishes.

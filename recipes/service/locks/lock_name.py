@@ -109,8 +109,8 @@ class LockNameTemplate(_Template):
         parameters = signature.public.parameters.values()
         self._keywords = next((one.name for one in parameters if one.kind is one.VAR_KEYWORD), None)
         for field, name in zip(self._fields, self.variables, strict=True):
-            # If the function takes **kwargs, only a call shows whether the name is valid. Django's `method_decorator`
-            # first applies the decorator to such a function.
+            # If the function takes **kwargs, a placeholder can only be checked at the call. That must be allowed,
+            # because Django's `method_decorator` first applies the decorator to a dummy function with **kwargs.
             may_be_keyword = self._keywords is not None and name.isidentifier()
             if name not in signature.public.parameters and not may_be_keyword:
                 known = ", ".join(f"{{{name}}}" for name in signature.public.parameters)
