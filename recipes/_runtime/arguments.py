@@ -216,7 +216,7 @@ def check_client(client: C) -> C:
     Traceback (most recent call last):
     TypeError: client='jobs/nightly': pass the client first, then the name: Lock(kv, "name")
     """
-    if isinstance(getattr(client, "namespace", None), bytes) and hasattr(client, "_core"):
+    if hasattr(client, "rpc"):
         return client
     if hasattr(client, "_inner"):
         raise TypeError(f"client={client!r} is a blocking client: import the recipe from recipes.sync too")

@@ -39,23 +39,19 @@ class LeaseClock:
 
     Attributes:
         grace: Seconds beyond TTL/2 before a renewal is overdue, to allow for a proxy. Does not move the deadline.
+        reason: Why the lease is lost, or None if it is not known to be lost. Only the clock itself sets it.
     """
 
-    __slots__ = ("_lock", "_reason", "acknowledged_at", "grace", "ttl")
+    __slots__ = ("_lock", "acknowledged_at", "grace", "reason", "ttl")
 
     def __init__(self, ttl: float, sent_at: float) -> None:
         self.ttl = ttl
         self.acknowledged_at = sent_at
         self.grace = 0.0
-        self._reason: str | None = None
+        self.reason: str | None = None
         # The lock is reentrant, because a signal handler may interrupt a reader. It is a native lock, because an
         # interrupt could leave gevent's lock held.
         self._lock = _thread.RLock()
-
-    @property
-    def reason(self) -> str | None:
-        """Why the lease is lost, or None if it is not known to be lost."""
-        return self._reason
 
     @property
     def deadline(self) -> float:
@@ -83,23 +79,25 @@ class LeaseClock:
     def lose(self, reason: str) -> bool:
         """Make the lease LOST, and return whether it was not lost before."""
         with self._lock:
-            if self._reason is not None:
+            if self.reason is not None:
                 return False
-            self._reason = reason
+            self.reason = reason
             return True
 
     def state(self, now: float) -> SessionState:
         """Return the state at ``now``, which must be monotonic. LOST is final."""
-        # This common case is a hot path. It changes no state, so it needs no lock.
-        if now < self.acknowledged_at + self.ttl / 2 and self._reason is None:
+        # These two cases change no state, so they need no lock, which a forked child could have inherited as held.
+        if self.reason is not None:
+            return SessionState.LOST
+        if now < self.acknowledged_at + self.ttl / 2 and self.reason is None:
             return SessionState.CONNECTED
         with self._lock:
             return self._state(now)
 
     def _state(self, now: float) -> SessionState:
-        if self._reason is None and now >= self.deadline:
-            self._reason = f"no renewal was acknowledged for {now - self.acknowledged_at:.1f} s (ttl {self.ttl:g} s)"
-        if self._reason is not None:
+        if self.reason is None and now >= self.deadline:
+            self.reason = f"no renewal was acknowledged for {now - self.acknowledged_at:.1f} s (ttl {self.ttl:g} s)"
+        if self.reason is not None:
             return SessionState.LOST
         return SessionState.CONNECTED if now < self.suspends_at else SessionState.SUSPENDED
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import _thread
 from collections import defaultdict, deque
 from contextvars import Context
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from recipes._runtime.event_loops.background import is_process_exiting, lease_loop
 from recipes.client.lease_clock import now
@@ -23,7 +23,8 @@ AGE_SECONDS_MAX = 30.0
 """Older leases are not reused, so that a key attached by another process does not live forever."""
 
 
-class Spare(NamedTuple):
+@dataclass(slots=True)
+class Spare:
     """A lease without a holder."""
 
     keeper: LeaseKeeper

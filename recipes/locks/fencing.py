@@ -82,12 +82,17 @@ class Held:
         self.session = session
         self.lost: LostEvent = self._detector.lost
 
-    def _dismiss(self) -> None:
-        """Mark the resource as deliberately released, so that the deletion of its key is not reported as a loss."""
-        if not self._given_up and self.lost.is_set():
+    def _dismiss(self) -> bool:
+        """Mark the resource as deliberately released, so that the deletion of its key is not reported as a loss.
+
+        Return whether it was still held.
+        """
+        was_held = not self._given_up and not self.lost.is_set()
+        if not self._given_up and not was_held:
             self._why_ended = self._detector.reason()
         self._given_up = True
         self._detector.close()
+        return was_held
 
     @property
     @any_thread

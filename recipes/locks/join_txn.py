@@ -3,8 +3,8 @@
 The general form puts the contender's key unless it exists, and reads its predecessors. Three optimisations change what
 that costs, and never what it means:
 
-- A lock that this client last found free is probably free again (:mod:`recipes.locks.uncontended`). The first txn only
-  puts the key into an empty queue, and reads nothing.
+- A lock that this client last found free is probably free again. The first txn only puts the key into an empty queue,
+  and reads nothing, which costs the server about half as much. A wrong guess costs one more request.
 - In a queue where this client already has many waiters, it counts the predecessors instead of sorting them.
 - The txn rarely fails, so the read that explains a failure is added only after one.
 
@@ -22,11 +22,28 @@ from recipes.client.txn import Get
 from recipes.client.types import RangeResult
 from recipes.locks.countdown import is_crowded
 from recipes.locks.leased_range import compare_leases
-from recipes.locks.uncontended import take_uncontended
 from recipes.locks.wait_rules import UNKNOWN, Blocker, Exclusive, newest
+
+REMEMBERED_MAX = 1024
+"""The number of free locks remembered per client. Programs that lock a new name each time gain nothing from more."""
 
 _COUNT = Get("any", count_only=True).message(b"")
 _NEWEST = newest(b"any", 0, 1).message(b"")
+
+
+def remember_uncontended(client: Client, prefix: bytes) -> None:
+    """Record that a lock was released after it had been acquired without waiting."""
+    if len(client._free_locks) >= REMEMBERED_MAX:
+        client._free_locks.clear()
+    client._free_locks.add(prefix)
+
+
+def take_uncontended(client: Client, prefix: bytes) -> bool:
+    """Return whether a lock is remembered, and forget it: it is no longer free for the client's other contenders."""
+    if prefix not in client._free_locks:
+        return False
+    client._free_locks.discard(prefix)
+    return True
 
 
 class JoinTxn:
@@ -60,8 +77,9 @@ class JoinTxn:
         self._key = key
         self._rule = rule
         self._with_put = with_put
-        self._is_crowded = (is_mutex or rule.stride > 0) and is_crowded(client, prefix)
         self._is_optimistic = is_mutex and take_uncontended(client, prefix)
+        may_count = not self._is_optimistic and (is_mutex or rule.stride > 0)
+        self._is_crowded = may_count and is_crowded(client, prefix)
         self.request = self._if_empty(self._namespace + prefix) if self._is_optimistic else self._general()
 
     def _if_empty(self, start: bytes) -> rpc_pb2.TxnRequest:

@@ -24,6 +24,7 @@ CLIENT_ATTRIBUTES = {"_core", "_problems"}
 READERS = {
     "_cache": {"service"},  # This is an attribute of a configuration or a discovery view.
     "_format": {"ctl"},  # This is an attribute of a configuration store.
+    "_free_locks": {"locks"},  # This is an attribute of a client.
     "_full_key": {"locks"},  # This is an attribute of a leased key, such as a contender.
     "_is_acknowledged": {"integrations"},  # The inbox reads this attribute of a job or a delivery.
     "_return_signal": {"integrations", "pubsub"},  # The inbox and batches read this attribute of a job or a delivery.

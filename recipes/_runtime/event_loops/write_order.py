@@ -90,7 +90,7 @@ class WriteOrder:
     def _ended(self, write: asyncio.Future[Any]) -> None:
         if (successor := _outcome_of(write)) is not write:
             self._track(successor, self._in_flight[write])
-        elif not write.cancelled() and _is_unanswered(write.exception()):
+        elif not write.cancelled() and (error := write.exception()) is not None and _is_unanswered(error):
             # Reading the exception also marks it as retrieved, which an interrupted caller never does.
             self._track(_deadline_of(cast("UnaryFuture", write)), self._in_flight[write])
         del self._in_flight[write]
@@ -107,7 +107,7 @@ class WriteOrder:
         Raises:
             DeadlineExceededError: the timeout expired first.
         """
-        call = blocking_call.get()
+        call = blocking_call.get() if self._in_flight else None
         if call is None or not path.startswith(_KEY_VALUE_SERVICE):
             return timeout
         if not self._interrupted(call.thread, call):
@@ -138,7 +138,7 @@ class WriteOrder:
         ]
 
 
-def _is_unanswered(error: BaseException | None) -> bool:
+def _is_unanswered(error: BaseException) -> bool:
     """Return whether a write has failed before its deadline, and may nevertheless still be applied."""
     if not isinstance(error, GrpcError) or error.code not in _INCONCLUSIVE_CODES:
         return False

@@ -13,7 +13,7 @@ A context variable lists the locks that enclosing calls hold. If a call needs on
 from __future__ import annotations
 
 import os
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
@@ -64,6 +64,8 @@ class LockedCall:
     is_blocking: bool = field(default_factory=on_calling_thread)
     # The process id is recorded because a forked child inherits the context, but not the locks.
     pid: int = field(default_factory=os.getpid)
+    # `reenter` finds the enclosing calls, and `begin` stores them in the context together with this one.
+    _outer_calls: Sequence[LockedCall] = ()
 
     def reenter(self) -> object | None:
         """Return the handle of an enclosing call that holds this lock, or None if the lock must be acquired.
@@ -72,7 +74,8 @@ class LockedCall:
             RuntimeError: Acquiring it would deadlock.
             SessionLostError: The enclosing call has lost it.
         """
-        for outer in reversed(_holding(self.owner)):
+        self._outer_calls = _holding(self.owner)
+        for outer in reversed(self._outer_calls):
             held: Held | None = outer.held
             # Another thread may have just ended the outer block, which happens if that block was interrupted.
             if held is None:
@@ -107,7 +110,8 @@ class LockedCall:
                 signal.check()
             signal.has_begun = True
         self.held = held
-        calls = (*_holding(self.owner), self)
+        calls = (*self._outer_calls, self)
+        self._outer_calls = ()
         _enclosing.set(calls)
         if self.is_blocking:
             enclose_in_holds(self.owner)
@@ -125,10 +129,12 @@ class LockedCall:
 
 
 def _holding(caller: object) -> list[LockedCall]:
+    """Return the calls that hold a lock around the caller, outermost first."""
+    calls = _enclosing.get()
     task = caller.task() if isinstance(caller, PooledCaller) else caller
-    pooled = () if task is None else _pooled.get(task, ())
-    awaited = [call for call in pooled if not cast(PooledCaller, call.owner).is_abandoned]
-    calls = dict.fromkeys((*_enclosing.get(), *awaited))
+    if task in _pooled:
+        awaited = [call for call in _pooled[task] if not cast(PooledCaller, call.owner).is_abandoned]
+        calls = tuple(dict.fromkeys((*calls, *awaited)))
     return [call for call in calls if call.held is not None and call.pid == os.getpid()]
 
 

@@ -74,11 +74,11 @@ class LockSpec:
     """The error message that replaces ``WOULD_BLOCK`` if a decorator makes the locked function look synchronous."""
 
     def create(self) -> Acquirable[Any]:
-        """Create the underlying lock or semaphore, whose constructor validates the arguments."""
-        runtime = self.runtime
-        if whole_number("limit", self.limit) == 1:
-            return Lock(runtime.client, self.name, ttl=runtime.ttl, timeout=self.timeout)
-        return DeclaredSemaphore(runtime.client, self.name, self.limit, ttl=runtime.ttl, timeout=self.timeout)
+        """Create the underlying lock or semaphore, whose constructor validates the timeout."""
+        client = self.runtime.connection.client
+        if self.limit == 1:
+            return Lock(client, self.name, ttl=self.runtime.ttl, timeout=self.timeout)
+        return DeclaredSemaphore(client, self.name, self.limit, ttl=self.runtime.ttl, timeout=self.timeout)
 
 
 def block_spec(
@@ -94,11 +94,12 @@ def block_spec(
         template = name.replace("{", "{{").replace("}", "}}")
         warn_if_unfilled(name)
     declaration = template if values else None
+    limit = whole_number("limit", limit)
     spec = LockSpec(runtime, f"svc.lock({name!r})", name, timeout, limit, declaration=declaration, template=declaration)
     if has_memory_address(name):
         raise TypeError(f"{spec.label}: a memory address differs between processes; use an id in the name")
     if len(runtime.uses) < RECORDED_USES_MAX:
-        runtime.uses.add(RecipeUse("lock", template, limit=whole_number("limit", limit)))
+        runtime.uses.add(RecipeUse("lock", template, limit=limit))
     return spec
 
 
@@ -115,11 +116,11 @@ class LockEntry:
     """
 
     def __init__(self, spec: LockSpec, lock: Acquirable[Any], entered: list[LockEntry]) -> None:
-        runtime = spec.runtime
+        connection = spec.runtime.connection
         self.call = LockedCall(
             label=spec.label,
-            service=runtime,
-            keyspace=(runtime.connection.endpoints, runtime.client.namespace),
+            service=spec.runtime,
+            keyspace=(connection.endpoints, connection.client.namespace),
             name=spec.name,
             limit=spec.limit,
             skips=spec.skips,
@@ -166,8 +167,11 @@ class LockEntry:
         if self.outer_held is not None:
             if kind is None:
                 self.outer_held.check()
-        elif not any(sharer.take_over(self._lock) for sharer in self.call.sharers):
-            await self._lock.__aexit__(kind, error, traceback)
+            return
+        for sharer in self.call.sharers:
+            if sharer.take_over(self._lock):
+                return
+        await self._lock.__aexit__(kind, error, traceback)
 
     def outlast(self, block: LockEntry, future: AnyFuture) -> None:
         """Keep an open block's lock held until a future is done.
@@ -229,7 +233,7 @@ class BaseServiceLock:
     def __enter__(self) -> Any:
         entry = self._entry_for_thread()
         note_transactions(entry._lock)
-        undoable = entering(self, entry)
+        undoable = entering(self, entry, owner=entry.call.owner if entry.call.is_blocking else None)
         try:
             held = undoable.run()
             if entry.outer_held is None:

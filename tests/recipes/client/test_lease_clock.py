@@ -49,3 +49,10 @@ def test_lease_is_lost_one_ttl_after_the_last_acknowledged_renewal_was_sent(step
             acknowledged = sent_at
             lost = present >= acknowledged + 6
         assert (state is SessionState.LOST) == lost
+
+
+def test_state_of_a_lost_lease_is_read_without_the_lock_that_a_forked_child_may_inherit_as_held() -> None:
+    clock = LeaseClock(10, 0)
+    clock.lose("closed")
+    clock._lock = None
+    assert clock.state(20) is SessionState.LOST

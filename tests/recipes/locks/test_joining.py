@@ -18,7 +18,7 @@ from recipes import (
     UnavailableError,
 )
 from recipes.locks.contender import Contender
-from recipes.locks.uncontended import take_uncontended
+from recipes.locks.join_txn import take_uncontended
 from tests.recipes.locks.harness import (
     HOLDER_WATCH,
     TTL,

@@ -241,6 +241,22 @@ async def test_forked_child_forgets_the_waiters_of_its_parent(harness: Harness) 
         await lock.release()
 
 
+async def test_holder_at_a_fork_may_release_for_another_task_in_the_child(harness: Harness) -> None:
+    lock = Semaphore(harness.kv, "x", 2, session=harness.session)
+    await lock.acquire()
+    lock.after_fork()
+    acquired = asyncio.Event()
+
+    async def hold() -> None:
+        await lock.acquire()
+        acquired.set()
+        await asyncio.Future()
+
+    harness.start(hold())
+    await result(acquired.wait())
+    assert await lock.release() is True
+
+
 async def test_lock_is_registered_for_forks(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     registered = []
     monkeypatch.setattr(acquirable, "register_after_fork", registered.append)
