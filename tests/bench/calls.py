@@ -1,4 +1,4 @@
-"""``python -m tests.bench.calls``: the library's work for one change of a setting, and for one new instance.
+"""``python -m tests.bench.calls``: the library's work for one change of a setting, one new instance and one lock.
 
 It counts calls as cProfile does, including built-in functions and resumed coroutines, but on all threads of the side
 that is measured. A count runs until those threads are idle again, so it includes the event loop, the transport, and the
@@ -28,6 +28,7 @@ from pydantic import BaseModel, field_validator
 import recipes
 from recipes import sync
 from recipes._runtime.event_loops.thread_pool import ThreadPool
+from recipes.client import lease_reuse
 from recipes.client.transport.channel import Channel
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
@@ -229,6 +230,20 @@ def instance_reader(sides: Sides, name: str) -> Iterator[Work]:
         sides.heard()
 
 
+def free_lock(sides: Sides, name: str) -> Iterator[Work]:
+    """Yield the work of all threads for acquiring and releasing a blocking service's lock."""
+    # On a slow machine, a spare lease would otherwise become too old for the next lock.
+    sides.stack.enter_context(patch.object(lease_reuse, "AGE_SECONDS_MAX", POSTPONED_SECONDS))
+    service = sides.stack.enter_context(sync.Service("shop", endpoints=sides.endpoint, ttl=POSTPONED_SECONDS))
+    for _ in range(CHANGES):
+        sys.setprofile(threading.getprofile())
+        with service.lock(name):
+            pass
+        sys.setprofile(None)
+        sides.profiler.wait_until_idle()
+        yield sides.profiler.take()
+
+
 class Row(NamedTuple):
     """What is measured, and its limits."""
 
@@ -247,6 +262,7 @@ ROWS = [
     Row("sync.ConfigStore.update", blocking_update, Work(1200, 9, 0, 2)),
     Row("Registry.register", register),
     Row("Discovery", instance_reader),
+    Row("a free sync.Service.lock", free_lock, Work(790, 8, 0, 2)),
 ]
 
 

@@ -1,4 +1,4 @@
-"""The work for one change of a setting stays within its limits."""
+"""The work for one change of a setting, and for a free lock, stays within its limits."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def has_pinned_dependencies() -> bool:
 
 @pytest.mark.skipif(not has_pinned_dependencies(), reason="the counts include the calls within dependencies")
 @pytest.mark.skipif(sys.platform != "linux", reason="the event loops of other systems make other calls")
-def test_readers_and_updates_stay_within_their_counts() -> None:
+def test_readers_updates_and_locks_stay_within_their_counts() -> None:
     # The benchmark runs in a new process, because log handlers, tracing and other tests' threads would add calls.
     adds_calls = ("PYTHONASYNCIODEBUG", "PYTHONDEVMODE", "COVERAGE_", "COV_CORE_")
     with EmbeddedNode() as node:
