@@ -16,7 +16,7 @@ CROWDED_SHARE = 0.8
 """The share of the quota at which the store is crowded. One topic may take half of it."""
 
 CEILING_SHARE = 0.85
-"""From this share on, dead letters count as a backlog too."""
+"""The *ceiling*: from this share on, new dead letters count as a backlog too."""
 
 SHORT_SHARE = 0.0025
 """A backlog is short below this share of the quota."""
@@ -46,7 +46,7 @@ class Holding(NamedTuple):
     is_read: bool = False  # Its consumers are running.
     # The other fields describe a topic, which keeps up to `messages_kept` messages even if they are handled.
     messages_kept: int | None = None
-    declared_count: int = 0  # Another program has declared to keep so many.
+    declared_count: int = 0  # The `keep_messages` that another program has declared.
     has_declared_age: bool = False
     has_other_bound: bool = False  # A declared size limits it, or a declaration lifts the limit on its count.
     has_groups: bool = True
@@ -73,7 +73,7 @@ def limit_decision(space: StoreSpace, held: Holding) -> Decision:
     cost = item_cost(space, held.item_bytes)
     dead_items = held.dead_bytes // cost if space.used >= space.quota * CEILING_SHARE else 0
     others = space.used - (held.items + dead_items) * cost
-    # The last room goes to messages that must not be trimmed, and to running consumers if history may be the cause.
+    # These may grow beyond the ceiling: messages that must stay, and a consumed backlog if history may fill the store.
     goes_last = held.awaits_group or held.has_declared_age or (held.is_read and space.has_history)
     end = above_ceiling(space, thirds=1) if goes_last else space.quota * CROWDED_SHARE
     room = max(end - others, short_bytes(space))
@@ -120,6 +120,6 @@ def handled_bytes(space: StoreSpace) -> int:
 
 
 def above_ceiling(space: StoreSpace, thirds: int) -> float:
-    """Return a size between the ceiling and where writes fail. That space goes to what would else be lost, or hang."""
+    """Return the store's size at so many thirds of the way from the ceiling to where it rejects writes."""
     end = 1 if space.has_history else SPACE_GROWTH_SHARE
     return space.quota * (CEILING_SHARE + (end - CEILING_SHARE) * thirds / 3)

@@ -33,14 +33,16 @@ SAMPLE_BYTES = 256 * 1024
 class BacklogState:
     """What a client knows about one backlog. A program may create a ``Topic`` or a ``Queue`` for each write."""
 
-    # The last check found these. The refusal is the text of the error, or empty if the backlog has room.
+    # The results of the last check. `refusal` is the error's text, or empty. `behind` names the slowest groups.
     refusal: str = ""
     behind: Sequence[str] = ("",)
     space: StoreSpace | None = None
     checked_at: float = -math.inf
-    full_since: float = 0.0
+    full_since: float = 0.0  # When it became full, or when its consumers last made progress after that.
+    full_length: int = 0  # Its length when it became full.
+    items_allowed: int = 0  # The value of `items` at which it would have that length again.
     is_read: bool = False
-    # These describe the client's own writes.
+    # The client's own writes: their number and size so far, and the time of the last one.
     items: int = 0
     size: int = 0
     written_at: float = -math.inf
@@ -50,17 +52,17 @@ class BacklogState:
 
 
 class Gauge:
-    """The store's space, as one client last saw it."""
+    """The store's space, as one client last saw it. The client's *credit* limits its writes between two readings."""
 
     def __init__(self) -> None:
         self.space = StoreSpace()
         self.is_crowded = False
         self.credit = 0.0  # The bytes that it may write before it asks again, or 0 if it has never asked.
         self.unchecked = 0.0  # The bytes that it has written since.
-        self.revision = 0  # That of its last write. Those since `space.revision` show how much other clients write.
+        self.revision = 0  # The revision of its last write. The distance to `space.revision` shows others' writes.
         self.reclaim_at = -math.inf
         self.backlogs: WeakValueDictionary[tuple[bytes, str], BacklogState] = WeakValueDictionary()
-        self.recent: dict[tuple[bytes, str], BacklogState] = {}  # This keeps the checked ones alive.
+        self.recent: dict[tuple[bytes, str], BacklogState] = {}  # Strong references to the recently checked.
         self._asked_at = -math.inf
 
     async def ask(self, client: Client) -> None:

@@ -10,14 +10,17 @@ import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
+from datetime import timedelta
 from functools import partial
 
 from kvserver.proto.conventions import prefix_end
 from recipes._core.backlogs.decision import ITEM_OVERHEAD_BYTES, Holding, above_ceiling, limit_decision
 from recipes._core.backlogs.gauge import BacklogState, Gauge, gauges, sample
 from recipes._core.handlers.backpressure import PATIENCE_SECONDS, POLL_SECONDS, REVIEW_SECONDS, Refusal, remember
+from recipes._core.handlers.redelivery import fits
 from recipes._core.handlers.rings import RingSearch
 from recipes._core.stop_signal import Source, current_stop
+from recipes._runtime.denied_requests import if_permitted
 from recipes._runtime.event_loops.loop_bypass import to_loop
 from recipes._runtime.lifecycle import start_detached
 from recipes._runtime.loggers import get_logger
@@ -41,25 +44,27 @@ class BacklogLimit:
     Args:
         subject: What an error calls the backlog.
         waiters: The prefix of the keys of waiting handlers, which also identifies the backlog.
+        old_dead: The key that counts a queue's dead letters from before the store reached the ceiling.
         parts: The prefixes of its ``items``, of its ``dead`` letters, and of the keys of its running ``readers``.
     """
 
     _error = QueueFullError
     _first_credit = 0
-    """The bytes that a new client may write before it first asks. Without a mark of its own, a backlog allows none."""
+    """The bytes that a new client may write before it asks. Only topics allow any, as a key marks them as full."""
 
-    def __init__(self, client: Client, subject: str, waiters: str, **parts: Sequence[str]) -> None:
+    def __init__(self, client: Client, subject: str, waiters: str, old_dead: str = "", **parts: Sequence[str]) -> None:
         self.gauge = gauges.get(client._core) or gauges.setdefault(client._core, Gauge())
         self.waiters = waiters
-        self._state = self.gauge.backlogs.setdefault((client.namespace, waiters), BacklogState())
+        self.state = self.gauge.backlogs.setdefault((client.namespace, waiters), BacklogState())
         self._client = client
         self._subject = subject
+        self._old_dead = old_dead
         self._parts = parts
 
     def admits(self, items: int, size: int, *, force: bool = False) -> bool:
-        """Count a write, unless the caller has to call :meth:`admit` first. This is a hot path."""
+        """Count a write and return True, or return False if it needs :meth:`admit`. This is a hot path."""
         gauge = self.gauge
-        state = self._state
+        state = self.state
         cost = size + items * ITEM_OVERHEAD_BYTES
         # Each revision since the last check may be a write like this one, by another producer.
         written = (gauge.revision - gauge.space.revision) * cost if gauge.credit else cost
@@ -76,7 +81,7 @@ class BacklogLimit:
     def wrote(self, revision: int) -> None:
         """Note that a write has succeeded, at or after a revision. This is a hot path."""
         self.gauge.revision = revision
-        self._state.written_at = now()
+        self.state.written_at = now()
         if (signal := current_stop.get()) is not None:
             signal.has_written = True
 
@@ -100,14 +105,14 @@ class BacklogLimit:
         seconds = self._client._core.config.timeout_seconds if timeout is None else timeout
         signal = current_stop.get()
         source = None if signal is None or signal.runner is None else signal.runner.source
-        state = self._state
-        is_refused = partial(self._is_refused, source, size + items * ITEM_OVERHEAD_BYTES, seconds / 2)
+        state = self.state
+        is_refused = partial(self._is_refused, source, max(1, items), size, seconds / 4)
         refusal = Refusal(asyncio.get_running_loop(), self._client._core.channel, is_refused)
 
         def is_patient() -> bool:
-            # A short-lived producer would else wait at each start, for consumers that are down.
+            # Without this condition, every short-lived producer would wait for consumers that are down.
             may_drain = state.is_read or state.written_at > -math.inf
-            return waits and may_drain and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 2)
+            return waits and may_drain and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 4)
 
         if not is_promised.get() and await is_refused() and not (is_duplicate and await is_duplicate()):
             if signal is None or signal.runner is None:
@@ -122,26 +127,31 @@ class BacklogLimit:
         # The result has only two values, because concurrent puts share a txn only if their timeouts are equal.
         return seconds if now() < began + seconds / 10 else seconds / 2
 
-    async def _is_refused(self, source: Source | None, cost: int, seconds: float) -> bool:
+    async def _is_refused(self, source: Source | None, items: int, size: int, seconds: float) -> bool:
         """Return whether the caller may not write. Wait at most ``seconds`` for a check, and else use the last one.
 
         Raises:
             QueueFullError: the caller is part of a ring that has no room left. It has to fail, or the ring would hang.
         """
         gauge = self.gauge
-        state = self._state
+        state = self.state
         # A ring drains slowly if each of its writes waits for a check. Well below its limit, the check runs beside it.
-        is_exempt = state.refusal and source and source in state.rings and state.rings[source].has_found_ring
+        is_exempt = state.refusal and source in state.rings and state.rings[source].has_found_ring
         has_margin = gauge.space.used + gauge.unchecked < above_ceiling(gauge.space, thirds=0)
         deadline = now() + (0 if is_exempt and has_margin else seconds)
-        is_due = (gauge.revision - gauge.space.revision) * cost > gauge.credit or self._is_recheck_due()
+        written = (gauge.revision - gauge.space.revision) * (size + items * ITEM_OVERHEAD_BYTES)
+        is_due = written > gauge.credit or self._is_recheck_due()
         is_stale = gauge.is_crowded and state.space is not gauge.space and not state.refusal
         while is_due or is_stale or gauge.unchecked >= gauge.credit:
             if not await self.refresh(deadline, asks=is_due):
                 break
             is_due = is_stale = False
-        if not state.refusal or source is None:
-            return bool(state.refusal)
+        # A full backlog accepts an item for each finished one, until the store is about to reject all writes.
+        may_replace = gauge.space.used < above_ceiling(gauge.space, thirds=2 if gauge.space.has_history else 1)
+        if not state.refusal or (may_replace and state.items + items <= state.items_allowed):
+            return False
+        if source is None:
+            return True
         search = state.rings.setdefault(source, RingSearch())
         is_ring = search.is_ring(source, [(self._client.namespace, self.waiters, group) for group in state.behind])
         if search.task is None or search.task.done():
@@ -155,8 +165,8 @@ class BacklogLimit:
         return True
 
     def _is_recheck_due(self) -> bool:
-        """Return whether to read a full backlog again. Between those reads, a ring's writes only ask for the space."""
-        state = self._state
+        """Return whether to read a full backlog again. That happens more often while its consumers make progress."""
+        state = self.state
         interval = POLL_SECONDS if now() < state.full_since + PATIENCE_SECONDS else PATIENCE_SECONDS
         return bool(state.refusal) and now() >= state.checked_at + interval
 
@@ -179,28 +189,30 @@ class BacklogLimit:
     async def refresh(self, deadline: float, *, asks: bool = True, always: bool = False) -> bool:
         """Join the check in flight, or start one. Return whether it has succeeded by the deadline."""
         await to_loop()
-        task = self._state.checking
+        task = self.state.checking
         if task is None or task.done() or task.get_loop() is not asyncio.get_running_loop():
-            task = self._state.checking = self._start(partial(self._ask_and_check, asks, always))
+            task = self.state.checking = self._start(partial(self._ask_and_check, asks, always))
         await asyncio.wait([task], timeout=max(0, deadline - now()))
         return task.done() and not task.cancelled() and task.result()
 
     async def _ask_and_check(self, asks: bool, always: bool) -> None:
+        """Read the store's space, and the backlog if it may be full. Delete handled messages before refusing it."""
         gauge = self.gauge
         if asks or gauge.unchecked >= gauge.credit:
             await gauge.ask(self._client)
-        if not (always or self._is_recheck_due() or (gauge.is_crowded and not self._state.refusal)):
+        if not (always or self._is_recheck_due() or (gauge.is_crowded and not self.state.refusal)):
             return
         await self._check()
-        if self._state.refusal and gauge.is_crowded and now() >= gauge.reclaim_at:
+        if self.state.refusal and gauge.is_crowded and now() >= gauge.reclaim_at:
             gauge.reclaim_at = now() + REVIEW_SECONDS
             if sum([await reclaim(self._client) for reclaim in reclaimers]):
+                await gauge.ask(self._client)
+                await self._check()
                 gauge.reclaim_at = now()
-                await self._ask_and_check(True, True)
 
     async def _check(self) -> None:
         """Read the backlog, and conclude whether it is full."""
-        state = self._state
+        state = self.state
         starts = {to_bytes(prefix): part for part, prefixes in self._parts.items() for prefix in prefixes}
         found = await sample(self._client, [(start, prefix_end(start)) for start in starts])
         counts, sizes = Counter[str](), Counter[str]()
@@ -210,22 +222,42 @@ class BacklogLimit:
         # The sample has the oldest jobs, so this producer's newer ones may be larger.
         item_bytes = max(sizes["items"] // max(1, counts["items"]), state.size // max(1, state.items))
         state.is_read = counts["readers"] > 0
-        held = Holding(counts["items"], item_bytes, sizes["dead"] + counts["dead"] * ITEM_OVERHEAD_BYTES, state.is_read)
+        letter_bytes = sizes["dead"] // max(1, counts["dead"]) + ITEM_OVERHEAD_BYTES
+        dead_bytes = letter_bytes * await self._new_dead_letters(counts["dead"])
+        held = Holding(counts["items"], item_bytes, dead_bytes, state.is_read)
         refusal = (
             f"{self._subject} is full, so nothing was stored: it has {held.items:,} waiting or delayed jobs and "
             f"{counts['dead']:,} dead letters; start or add workers, or delete dead letters{self._space_advice()}"
         )
-        self._conclude(refusal if held.items >= limit_decision(self.gauge.space, held).capacity else "")
+        is_full = held.items >= limit_decision(self.gauge.space, held).capacity
+        self._conclude(refusal if is_full else "", held.items + counts["dead"])
+
+    async def _new_dead_letters(self, total: int) -> int:
+        """Return how many dead letters were added above the ceiling. Older ones do not show that jobs still fail."""
+        if not (total and self._old_dead):
+            return total
+        stored = await self._client.get(self._old_dead)
+        has_room = self.gauge.space.used < above_ceiling(self.gauge.space, thirds=0)
+        old = total if stored is None or has_room else min(total, int(stored.value))
+        is_recorded = stored is not None and old == int(stored.value)
+        # The key expires, because no check updates it while the store has room.
+        record = partial(self._client.put, self._old_dead, str(old), ttl=timedelta(days=1))
+        return total - old if is_recorded or await if_permitted(fits(record()), False) else total
 
     def _space_advice(self) -> str:
         space = self.gauge.space
         remedy = "compact its history" if space.has_history else "delete other data"
         return f"; the store is {space.used / space.quota:.0%} full: {remedy}, or give it more space"
 
-    def _conclude(self, refusal: str) -> None:
-        state = self._state
-        if refusal and not state.refusal:
+    def _conclude(self, refusal: str, length: int) -> None:
+        """Record the result of a check, which has found ``length`` items."""
+        state = self.state
+        if not state.refusal:
+            state.full_length = length
+        allowed = state.items + state.full_length - length
+        if not state.refusal or allowed > state.items_allowed:
             state.full_since = now()
+        state.items_allowed = allowed
         state.refusal = refusal
         state.space = self.gauge.space
         state.checked_at = now()

@@ -1,7 +1,7 @@
 """Finds handlers that wait for each other's backlogs in a ring, by edge chasing (Chandy, Misra and Haas).
 
 A handler that waits for a backlog keeps a leased key below it. The key names the consumers that are behind there, and
-all that wait for them through this handler. If one consumer is in both lists, it waits for itself.
+the consumers that wait for them through this handler. A consumer that is in both lists waits for itself.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class RingSearch:
         return self.has_found_ring or source in blockers
 
     async def run(self, client: Client, source: Source, prefix: str) -> None:
-        """Keep a key below the backlog's prefix of waiters, and read those of the source's."""
+        """Keep this handler's key below ``prefix``, and poll the keys of those that wait for ``source``."""
         lease = await client.grant_lease(math.ceil(REVIEW_SECONDS))
         stored = ""
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from unittest.mock import AsyncMock
@@ -11,12 +12,14 @@ from unittest.mock import AsyncMock
 import pytest
 import pytest_asyncio
 
-from recipes import Client, ConfigStore, Lock, Queue, QueueFullError, Service, Topic
-from recipes._core.backlogs import limit
+from kvserver.errors import Code
+from recipes import Client, ClientError, ConfigStore, Lock, Queue, QueueFullError, Service, Topic
+from recipes._core.backlogs import gauge, limit
 from recipes._core.backlogs.limit import is_promised
 from recipes._core.handlers.backpressure import Refusal
-from recipes._core.store_quota import store_space
+from recipes._core.store_quota import StoreSpace, store_space
 from recipes.jobs.queue.debounce import put_debounced
+from recipes.jobs.queue.keys import OLD_DEAD_COUNT, queue_base
 from recipes.jobs.queue.txn_writes import QueueWrites, check_acceptance
 from tests.recipes.backlogs.stores import fill_to, shorten_waits, until_refused
 from tests.recipes.lock_costs import Costs
@@ -139,6 +142,74 @@ async def test_put_takes_one_request_between_two_checks(kv: Client, monkeypatch:
     assert (costs.requests["Txn"], costs.requests["Status"]) == (20, 0)
 
 
+async def test_first_put_reads_the_space_instead_of_a_revision(kv: Client, endpoint: str, monkeypatch) -> None:
+    await Queue(kv, "mail").put("earlier")
+    async with Client(endpoint, timeout=60) as new:
+        costs = Costs(monkeypatch, new)
+        await Queue(new, "mail").put("later")
+        assert +costs.requests == {"Status": 1, "Txn": 1}
+
+
+async def test_first_put_keeps_its_order_if_the_member_reports_an_old_revision(kv: Client, endpoint: str, monkeypatch):
+    stale = await store_space(kv)
+    queue = Queue(kv, "mail")
+    for text in "abc":
+        await queue.put(text)
+    monkeypatch.setattr(gauge, "store_space", AsyncMock(return_value=stale))
+    async with Client(endpoint, timeout=60) as new:
+        await Queue(new, "mail").put("d")
+    assert [(await queue.pop()).text for _ in range(4)] == list("abcd")
+
+
+@pytest.mark.parametrize("kind", ["queue", "topic"])
+@pytest.mark.parametrize(
+    ("used", "has_history", "accepted"), [(0.94, True, 3), (0.96, True, 0), (0.86, False, 3), (0.88, False, 0)]
+)
+async def test_full_backlog_accepts_an_item_for_each_that_is_finished(
+    kv: Client, monkeypatch, kind: str, used: float, has_history: bool, accepted: int
+) -> None:
+    queue, topic = Queue(kv, "mail"), Topic(kv, "orders")
+    await create_group(topic)
+    write = queue.put if kind == "queue" else topic.publish
+    for _ in range(20):
+        await write(LARGE)
+    space = StoreSpace(QUOTA_BYTES, int(used * QUOTA_BYTES), has_history)
+
+    async def crowded(client: Client) -> StoreSpace:
+        # Other data takes whatever the backlog frees, as the history does.
+        return space._replace(revision=(await store_space(client)).revision)
+
+    monkeypatch.setattr(gauge, "store_space", crowded)
+    await until_refused(lambda _: write(LARGE))
+    if kind == "queue":
+        for _ in range(3):
+            await queue.pop()
+    else:
+        async with topic.consume("billing") as member:
+            await take(member, 3)
+    with pytest.raises(QueueFullError):
+        await (queue.put_many if kind == "queue" else topic.publish_many)([LARGE] * 4)
+    assert await until_refused(lambda _: write(LARGE)) == accepted
+
+
+async def test_history_of_etcd_does_not_refuse_a_running_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    shorten_waits(monkeypatch, patience=0)
+    # With this limit, etcd updates its size at each write.
+    with GenuineEtcd(release=newest(), args=[*ARGS, "--backend-batch-limit", "1"]) as server:
+        async with Client(server.endpoint, timeout=60) as kv:
+            queue = Queue(kv, "mail")
+            await queue.put_many([SMALL] * 20)
+            while await used_share(kv) < 0.91:
+                await kv.put("heartbeat", LARGE)
+            await until_refused(lambda _: queue.put(SMALL))
+            with pytest.raises(QueueFullError, match="compact its history"):
+                await queue.put(SMALL)
+            monkeypatch.setattr(limit, "PATIENCE_SECONDS", NEVER)
+            for _ in range(5):
+                await asyncio.gather(queue.put(SMALL), queue.pop())
+            assert not await kv.maintenance.alarms()
+
+
 async def test_backlog_that_is_being_read_is_not_refused(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limit, "PATIENCE_SECONDS", NEVER)
     await fill_to(kv, 0.82)
@@ -181,6 +252,30 @@ async def test_dead_letters_of_a_queue_stop_at_the_ceiling(kv: Client) -> None:
 
         await until_refused(fail)
     assert 0.85 <= await used_share(kv) < 0.86
+
+
+@pytest.mark.parametrize("was_checked", [False, True])
+async def test_dead_letters_from_below_the_ceiling_refuse_no_job(kv: Client, endpoint: str, was_checked: bool) -> None:
+    await fill_to(kv, 0.81 if was_checked else 0)
+    queue = Queue(kv, "mail", max_tries=1)
+    async with queue.consumer() as jobs:
+
+        async def fail(_: int) -> None:
+            # Each job comes from a new producer, so the count of old dead letters has to be in the store.
+            async with Client(endpoint, timeout=60) as new:
+                await Queue(new, "mail").put(LARGE)
+            await (await jobs.claim(timeout=60)).nack()
+
+        for number in range(5):
+            await fail(number)
+        await queue.put(LARGE)
+        await queue.pop()
+        await fill_to(kv, 0.86)
+        for _ in range(3):
+            await queue.put(LARGE)
+            await queue.pop()
+        assert await until_refused(fail) == 1
+    assert (await kv.get(queue_base("mail") + OLD_DEAD_COUNT)).lease_id
 
 
 async def test_dead_letters_of_a_group_wait_in_its_topic_until_there_is_room(kv: Client, caplog) -> None:
@@ -253,3 +348,51 @@ async def test_new_producer_does_not_wait_for_workers_that_are_down(kv: Client, 
             with pytest.raises(QueueFullError):
                 await Queue(new, "mail").put(SMALL)
     assert waits == [False, True]
+
+
+async def test_progress_of_the_workers_renews_a_producers_patience(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue = await full_queue(kv)
+    monkeypatch.setattr(limit, "PATIENCE_SECONDS", NEVER)
+    monkeypatch.setattr(limit, "POLL_SECONDS", 0)
+    waits = []
+    monkeypatch.setattr(Refusal, "wait", AsyncMock(side_effect=lambda may_wait: waits.append(may_wait())))
+    state = queue._store.limit.state
+    for finished in range(2):
+        state.full_since = state.checked_at = -math.inf
+        for _ in range(finished):
+            await queue.pop()
+        assert await until_refused(lambda _: queue.put(SMALL)) == finished
+    assert waits == [False, True]
+
+
+async def test_check_ends_while_other_topics_keep_yielding_handled_messages(kv: Client, monkeypatch) -> None:
+    queue = await full_queue(kv)
+    reclaim = AsyncMock(side_effect=[1, 1, 0])
+    monkeypatch.setattr(limit, "reclaimers", [reclaim])
+    queue._store.limit.gauge.reclaim_at = -math.inf
+    with pytest.raises(QueueFullError):
+        await queue.put(SMALL)
+    assert reclaim.await_count == 1
+
+
+async def test_message_that_is_admitted_to_a_full_topic_takes_one_request(kv: Client, monkeypatch) -> None:
+    await fill_to(kv, 0.81)
+    topic = Topic(kv, "orders")
+    await create_group(topic)
+    await until_refused(lambda _: topic.publish(LARGE * 6))
+    is_promised.set(True)
+    costs = Costs(monkeypatch, kv)
+    await topic.publish(LARGE * 6)
+    assert (costs.requests["Txn"], costs.requests["Status"]) == (1, 0)
+
+
+async def test_all_dead_letters_count_if_the_role_may_not_record_the_old_ones(kv: Client, monkeypatch) -> None:
+    queue = Queue(kv, "mail", max_tries=1)
+    await queue.put(LARGE)
+    async with queue.consumer() as jobs:
+        await (await jobs.claim(timeout=60)).nack()
+    await fill_to(kv, 0.86)
+    await queue._store.limit.gauge.ask(kv)
+    monkeypatch.setattr(Client, "put", AsyncMock(side_effect=ClientError(Code.PERMISSION_DENIED, "permission denied")))
+    with pytest.raises(QueueFullError, match="1 dead letters"):
+        await queue.put(SMALL)
