@@ -21,6 +21,9 @@ from recipes._core.store_quota import StoreSpace, store_space
 from recipes.jobs.queue.debounce import put_debounced
 from recipes.jobs.queue.keys import OLD_DEAD_COUNT, queue_base
 from recipes.jobs.queue.txn_writes import QueueWrites, check_acceptance
+from recipes.pubsub.handled_messages import active_groups, groups_behind
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.retention_state import read_state
 from tests.recipes.backlogs.stores import fill_to, shorten_waits, until_refused
 from tests.recipes.lock_costs import Costs
 from tests.recipes.pubsub.groups import take
@@ -396,3 +399,14 @@ async def test_all_dead_letters_count_if_the_role_may_not_record_the_old_ones(kv
     monkeypatch.setattr(Client, "put", AsyncMock(side_effect=ClientError(Code.PERMISSION_DENIED, "permission denied")))
     with pytest.raises(QueueFullError, match="1 dead letters"):
         await queue.put(SMALL)
+
+
+async def test_group_that_has_handled_most_of_the_oldest_messages_is_not_behind(kv: Client) -> None:
+    topic = Topic(kv, "orders")
+    for _ in range(10):
+        await topic.publish("1")
+    async with topic.consume("billing", shards=1) as member:
+        await take(member, 8)
+    keys = TopicKeys("orders")
+    groups = await active_groups(kv, await read_state(kv, keys))
+    assert await groups_behind(kv, keys, groups, is_untrimmed=False) == {}

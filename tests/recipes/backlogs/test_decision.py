@@ -84,3 +84,8 @@ def test_many_stuck_backlogs_do_not_fill_a_kvserver(backlogs: int) -> None:
 @pytest.mark.parametrize(("size", "on_etcd"), [(100, 400), (724, 1024), (725, 2048), (2100, 4096)])
 def test_large_item_takes_whole_pages_on_etcd(size: int, on_etcd: int) -> None:
     assert [item_cost(StoreSpace(has_history=history), size) for history in (False, True)] == [size + 300, on_etcd]
+
+
+def test_backlog_without_room_holds_exactly_one_item() -> None:
+    assert decide(95, 0) == (1, 0)
+    assert decide(95, 0, messages_kept=100_000) == (1, 1)
