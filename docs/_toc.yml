@@ -2,7 +2,7 @@
 root: index
 subtrees:
   # These ten pages are read in order, so none of them has pages below it.
-  - caption: The manual
+  - caption: Start here
     entries:
       - file: getting-started
       - file: tutorials/discover-services
@@ -13,8 +13,8 @@ subtrees:
         title: Pub/sub
       - file: tutorials/hot-configuration
         title: Hot reload
-      - file: which-api
-        title: Which API?
+      - file: tutorials/build-a-service
+        title: Build a service
       - file: how-to/deploy-a-cluster
         title: Deploy a cluster
       - file: how-to/production-checklist
@@ -27,6 +27,8 @@ subtrees:
           hidden: false
           titlesonly: true
         entries:
+          - file: which-api
+            title: Which API?
           - file: tutorials/background-tasks
             title: "Tutorial: background tasks"
           - file: tutorials/use-a-database

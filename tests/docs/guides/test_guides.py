@@ -178,7 +178,7 @@ def test_manuals_steps_give_an_application_a_role_that_allows_only_its_own_keys(
     assert desk.run("cat $KVCTL_CERT") != old_certificate
     reader.follow("deploy-a-cluster#save-a-backup")
     reader.site["node1"].run("kvctl snapshot status backup.db; ls authorities/*; systemctl stop kvserver")
-    desk.until("kvctl put sold/pen 1; kvctl topics publish orders pen-1")
+    desk.until("kvctl put locks/pen 1; kvctl topics publish orders pen-1")
     assert "permission denied" in desk.attempt("kvctl put greeting hello").stdout
 
 

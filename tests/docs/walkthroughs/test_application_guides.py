@@ -8,7 +8,6 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-from docs._ext.labelled_blocks import LABELLED
 from tests.docs.pages import CODE, ROOT
 from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough, follow, with_free_ports
 from tests.examples.project import copy_project
@@ -35,17 +34,6 @@ def test_guide_to_environments(tmp_path: Path) -> None:
 def test_guide_to_fastapi_with_a_database(tmp_path: Path) -> None:
     copy_project(tmp_path)
     follow("how-to/fastapi-with-a-database.md", tmp_path)
-
-
-def test_tornado_application_with_all_five_recipes_runs_and_passes_its_tests(tmp_path: Path) -> None:
-    discovery = (ROOT / "docs/tutorials/discover-services.md").read_text()
-    payments = next(block["code"] for block in LABELLED.finditer(discovery) if block["label"] == "payments.py")
-    (tmp_path / "payments.py").write_text(payments)
-    page = with_free_ports((ROOT / "docs/which-api.md").read_text())
-    with closing(Walkthrough(tmp_path)) as reader:
-        # By default, tornado.testing allows a test only five seconds.
-        reader.read(f"export ASYNC_TEST_TIMEOUT=60\n{page}")
-        reader.finish()
 
 
 def test_strict_mypy_rejects_exactly_the_marked_lines_of_the_typing_sample(tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ DEFAULT, EARLIER, ACTIVE = 4, 5, 50
 
 CONDITIONS = {
     "store": ["reachable", "unreachable"],
-    "document": ["absent", "valid", "invalid", "invalid, after a valid version"],
+    "document": ["never stored", "valid", "invalid", "invalid, after a valid version"],
     "running processes": ["none", "use it", "rejected it"],
     "cache file": ["yes", "no"],
     "`default=`": ["yes", "no"],
@@ -62,8 +62,8 @@ def is_possible(store: str, document: str, running: str, cache: str, default: st
     """A process rejects only an invalid document, and needs something to run on until a document is stored."""
     if running == "rejected it" and not document.startswith("invalid"):
         return False
-    needs_default = document in ("absent", "invalid") and (running == "rejected it" or cache == "yes")
-    return default == "yes" or not (needs_default or (document == "absent" and running != "none"))
+    needs_default = document in ("never stored", "invalid") and (running == "rejected it" or cache == "yes")
+    return default == "yes" or not (needs_default or (document == "never stored" and running != "none"))
 
 
 SITUATIONS = [one for one in itertools.product(*CONDITIONS.values()) if is_possible(*one)]
@@ -108,7 +108,7 @@ async def test_start_follows_the_table_in_the_manual(
             pass
     if running != "none":
         await run_process(stack, kv, Strict if running == "rejected it" else Lenient)
-    if document != "absent":
+    if document != "never stored":
         await store.publish({"size": 7 if document == "valid" else ACTIVE})
     if running != "none":
         await wait_for_states(kv, "rejected" if running == "rejected it" else "current")
