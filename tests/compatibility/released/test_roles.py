@@ -1,4 +1,4 @@
-"""The commands of the upgrade guide find and narrow a role that 0.4.0 made too wide."""
+"""The changelog's commands find and narrow a role that 0.4.0 made too wide."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def test_documented_upgrade_commands_make_an_old_overly_wide_config_role_read_only(tmp_path: Path) -> None:
-    find, narrow = blocks("upgrade-a-cluster#roles-that-are-too-wide")
+    find, narrow = blocks("CHANGELOG#roles-that-are-too-wide")
     with EmbeddedNode() as node:
 
         def shell(script: str, **variables: str) -> str:

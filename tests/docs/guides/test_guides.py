@@ -35,7 +35,6 @@ NOT_RUN = {
     "short-answers#change-the-log-level-in-all-processes",
     "short-answers#per-tenant-settings",
     "release-a-canary",  # A test in tests/docs/walkthroughs runs this guide.
-    "upgrade-a-cluster#roles-that-are-too-wide",  # tests/compatibility/released/test_roles.py runs it on an old role.
     "trace-and-monitor-services#let-prometheus-discover-your-instances",  # The sidecars' tests run it with Prometheus.
     # These need a container engine. The shop_steps.py files of the compatibility tests run them, except for the push.
     "deploy-your-application#build-the-image",
