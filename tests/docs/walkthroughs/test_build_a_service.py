@@ -42,7 +42,7 @@ def test_shop_runs_in_two_processes_on_postgresql_with_the_role_from_the_deploy_
 ) -> None:
     monkeypatch.chdir(tmp_path)
     page = with_free_ports((ROOT / "docs" / PAGE).read_text()).replace(
-        "serve(svc, app,", "serve(svc, app, processes=2,"
+        "serve(svc, app,", "serve(svc, app, address='127.0.0.1', processes=2,"
     )
     for block in LABELLED.finditer(page):
         if block["language"] == "python":
@@ -59,14 +59,25 @@ def test_shop_runs_in_two_processes_on_postgresql_with_the_role_from_the_deploy_
             with engine.connect() as connection:
                 return connection.scalar(text(sql))
 
+        def buy() -> httpx.Response:
+            return httpx.post(f"http://127.0.0.1:{port}/buy/pen?customer=ada", timeout=SECONDS_MAX)
+
+        with engine.begin() as connection:
+            connection.execute(text("ALTER ROLE postgres SET lock_timeout = '3s'"))
         subprocess.run([sys.executable, "migrate.py"], env=environment, check=True)
         with subprocess.Popen([sys.executable, "web.py"], env=environment) as shop:
             try:
                 until(lambda: is_ready(probes))
-                httpx.post(f"http://127.0.0.1:{port}/buy/pen?customer=ada", timeout=SECONDS_MAX).raise_for_status()
+                buy().raise_for_status()
                 until(lambda: query("SELECT points FROM accounts") == 10)
                 until(lambda: query("SELECT count(*) FROM reports") == 1)
                 assert f":{port}" in cluster.kvctl("services", "shop")
+
+                # An open transaction on the fence's rows stands for a frozen holder.
+                with engine.begin() as frozen:
+                    frozen.execute(text("SELECT * FROM recipes_fence FOR UPDATE"))
+                    assert buy().status_code == 500
+                assert query("SELECT sold FROM items") == 1
             finally:
                 shop.terminate()
         assert shop.returncode == 0
