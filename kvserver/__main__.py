@@ -9,14 +9,16 @@ import sys
 
 def _exit_as_init(number: int, frame: object) -> None:
     is_server = len(sys.argv) == 1 or sys.argv[1].startswith("-")
-    # A signal is the normal way to stop a server, so it exits with 0. An interrupted subcommand reports a failure.
+    # A server exits with 0, because a signal is the normal way to stop it. An interrupted subcommand exits with a
+    # failure code.
     os._exit(0 if is_server else 128 + number)
 
 
 def main() -> int:
     """Run the command with the process's arguments; return the exit code."""
-    # Imports take a moment. Until a node is running there is nothing to clean up, so a signal just ends the process.
-    # PID 1, as in a container, needs explicit handlers, because the kernel discards the signals for which it has none.
+    # A signal may arrive during the slow imports. Until a node is running there is nothing to clean up, so the signal
+    # just ends the process. PID 1, as in a container, needs explicit handlers for that, because the kernel discards a
+    # signal to PID 1 that has no handler.
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, _exit_as_init)
         signal.signal(signal.SIGINT, _exit_as_init)

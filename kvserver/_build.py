@@ -21,7 +21,8 @@ def stamp(root: str) -> None:
 class StampedBuild(build_py):
     def run(self) -> None:
         super().run()
-        # An editable install needs neither file, because it reads the commit and the message index from its checkout.
+        # An editable install needs no commit file and no copy of the message index, because it reads both from its
+        # checkout.
         if not self.editable_mode:
             stamp(self.build_lib)
             self._add_message_index()

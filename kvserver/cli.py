@@ -202,8 +202,8 @@ def reopen_log_files() -> None:
         if isinstance(handler, logging.FileHandler):
             try:
                 fresh = open(handler.baseFilename, "a", encoding=handler.encoding, errors=handler.errors)  # noqa: SIM115
-                # Swap the stream directly. `setStream` flushes the old file first, and keeps it if that fails on a full
-                # disk.
+                # Swap the stream directly instead of calling `setStream`. That method flushes the old file first, and
+                # keeps the old file if the flush fails on a full disk.
                 with handler.lock or nullcontext():
                     old = handler.stream
                     handler.stream = fresh
@@ -279,8 +279,9 @@ def raise_descriptor_limit() -> None:
     if soft == resource.RLIM_INFINITY:
         soft = sys.maxsize
     wanted = limits.DESCRIPTORS_IF_UNLIMITED if hard == resource.RLIM_INFINITY else hard
-    # macOS has a maximum that getrlimit does not reveal. Some versions reject a higher limit. Others accept it but
-    # still enforce the maximum, and clients could then use up the descriptors that are reserved for the log.
+    # macOS has a maximum number of descriptors that getrlimit does not reveal. Some versions reject a limit above that
+    # maximum. Other versions accept the limit but still enforce the maximum. Clients could then use up the descriptors
+    # that are reserved for the log.
     if sys.platform == "darwin" and (enforced := _macos_descriptors_max()):
         wanted = min(wanted, enforced)
         if soft > wanted:

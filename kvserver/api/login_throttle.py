@@ -107,7 +107,8 @@ class LoginThrottle:
             is_right = await attempt.verify()
         except Exception as error:
             # Count an error, such as an overloaded bcrypt pool, as a failed login. A cached correct password is
-            # accepted without bcrypt, so a client could infer from the error that its guess was wrong.
+            # accepted without bcrypt, so the error reveals that a guess was wrong. If errors were not counted, a client
+            # could guess without being throttled.
             if not attempt.result.done():
                 attempt.result.set_exception(error)
             return False

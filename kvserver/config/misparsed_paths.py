@@ -21,7 +21,7 @@ _FOLDERS = ("data-dir", "wal-dir", "backup-dir")
 
 
 def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[str]) -> Given:
-    """Return the flags' values, but with the misparsed form of each path under which the member already has files.
+    """Return the flags' values. If the member already has files at a path's misparsed form, use that form.
 
     Args:
         given: The values as written.

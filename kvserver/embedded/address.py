@@ -78,7 +78,8 @@ class Address:
     def withdraw(self) -> None:
         """Make new clients wait for the next server."""
         if not self.is_published:
-            # Do not delete the address file: this server has not written it, and another server may have by now.
+            # Do not delete the address file. This server has not written the file, and another server may have written
+            # it by now.
             return
         # Windows cannot delete a file that a client is reading. That client's connection then fails, and it retries.
         with suppress(FileNotFoundError, PermissionError):

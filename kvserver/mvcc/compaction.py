@@ -71,8 +71,8 @@ class CompactionJob:
         # The log's open tail chunk may contain revisions up to the target. Seal it, because only sealed chunks can be
         # rewritten.
         log.seal()
-        # Each value packs two facts about the last visited version of a key, as `2 * position + is_removed`: its
-        # position in the key's history, and whether it is a tombstone that has been removed.
+        # This maps each key to two facts about its last visited version: the version's position in the key's history,
+        # and whether the version is a tombstone that has been removed. They are packed as `2 * position + is_removed`.
         places: dict[bytes, int] = {}
         dead: list[tuple[int, bytes]] = []
         released: list[bytes] = []

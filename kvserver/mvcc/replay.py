@@ -44,7 +44,8 @@ def replay_puts(store: Store, requests: Iterable[bytes], put: Callable[[bytes], 
     """
     live, histories, log = store._live, store._history, store._log
     created: list[bytes] = []
-    # This caches all bytes of the revision's varint except the first. They rarely change from one revision to the next.
+    # This caches all bytes of the revision's varint except the first. Those bytes rarely change from one revision to
+    # the next.
     upper = b""
     for request in requests:
         key_end = 2 + request[1] if request[:1] == b"\x0a" and 0 < request[1] < 0x80 else 0

@@ -142,8 +142,9 @@ class Leases:
         raft = self._engine.raft
         machine = self._engine.machine
         if not raft.is_leader or machine.applied_term != raft.term:
-            # Assume the worst unless this member leads and has applied all earlier leaders' entries. Those may contain
-            # lease checkpoints, and this member tracks only the checkpoints that it proposed itself.
+            # Assume the worst unless this member is the leader and has applied all entries of earlier leaders. Those
+            # entries may contain lease checkpoints, and this member tracks only the checkpoints that it proposed
+            # itself.
             return True
         applied = machine.applied_index
         committed = raft.commit_index

@@ -72,7 +72,8 @@ def _create_temporary(prefix: str, mode: int) -> tuple[str, BinaryIO]:
         is_locked = _try_lock(file)
         if is_locked is None or (is_locked and os.path.exists(temporary)):
             return temporary, file
-        # Another writer mistook the new file for a dead writer's leftover before it was locked. Retry with a new name.
+        # Before this writer could lock the new file, another writer mistook the file for a dead writer's leftover.
+        # Retry with a new name.
         file.close()
 
 

@@ -12,8 +12,8 @@ def _select(*names: str) -> Callable[[], float]:
     for name in names:
         if hasattr(time, name):
             return partial(time.clock_gettime, getattr(time, name))
-    # Windows has none of these clocks, so use `time.monotonic`. Wrapping it in a partial hides it from freezegun, which
-    # replaces direct references to it.
+    # Windows has none of these clocks, so use `time.monotonic`. The partial hides the function from freezegun, which
+    # replaces direct references to `time.monotonic`.
     return partial(time.monotonic)
 
 

@@ -43,8 +43,8 @@ def _escape_part(part: str) -> str:
     # A part that starts with a newline is Python's fixed sentence between chained exceptions, and needs no escaping.
     if part.startswith("\n"):
         return part
-    # An indented part is a stack frame or a member of an exception group. Python indents all of its lines, so a newline
-    # without indentation comes from a message and is escaped.
+    # An indented part is a stack frame or a member of an exception group. Python indents every line of such a part. So
+    # a newline that is not followed by indentation comes from a message, and is escaped.
     if part.startswith(" "):
         return _UNINDENTED_LINE.sub(r"\\n", readable(part, keep="\n\t"))
     return readable(part)

@@ -115,8 +115,8 @@ class HeaderDecoder(Generic[_Value]):
         self._list_bytes_max = list_bytes_max
         self._blocks = blocks
         self._inserted = 0
-        # A block's shape is its indexed fields, identified by insertion number (see `recall`). Each shape maps to its
-        # cached result and to the insertion number of the oldest table entry that it uses.
+        # A block's shape is its indexed fields, identified by insertion number (see `recall`). This maps each shape to
+        # its cached result, and to the insertion number of the oldest table entry that the shape uses.
         self._shapes: dict[bytes | tuple[bytes, bytes], tuple[_Value, int]] = {}
         self._shapes_since = 0
         # This is the shape and the oldest insertion number of the last block that missed the cache.
@@ -322,7 +322,7 @@ class HeaderDecoder(Generic[_Value]):
                 return None
             key = (before, suffix.translate(_SHIFTS[inserted + indexed & 127]))
             # Inserting the timeout field into the table can evict old entries that the later fields refer to. So use
-            # the cache only if those entries are at least this far from being evicted.
+            # the cache only if those entries are at least `margin` table positions away from eviction.
             margin = 8
         else:
             suffix = b""

@@ -211,8 +211,8 @@ class AttemptTrace:
 
         The first ``Exception`` wins: a cancellation may turn out to be a lost session, and a nack follows its cause.
         """
-        # Store no error outside an attempt. Only `end` would drop it again, so it would keep the handler's frames
-        # alive.
+        # Do not store an error outside an attempt. Only `end` drops the stored error, so such an error would stay, and
+        # keep the handler's frames alive.
         if error is None or not self._depth:
             return self
         if self._error is None or _rank(error) > _rank(self._error):
@@ -265,8 +265,9 @@ class AttemptTrace:
     def pass_to(self, message: HasHeaders, message_id: str) -> bool:
         """Record a first attempt's success, and reuse this object for the first attempt at the group's next message.
 
-        This is much cheaper than creating a new object. Only a series calls it, because all of its attempts are first
-        attempts of one group. Return False and do nothing if there is more to record than a duration.
+        This is much cheaper than creating a new object. Only a series of deliveries calls this method, because all
+        attempts of a series are first attempts of one group. Return False and do nothing if there is more to record
+        than a duration.
         """
         if self._record_success is None:
             if self._span is not None or (metrics := instruments()) is None:

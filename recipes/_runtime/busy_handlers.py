@@ -192,8 +192,8 @@ class _Diversion:
         filters = self._source.filters
         # Keep only the filters after this one, because any that were inserted before it have already run.
         stand_in.filters = filters[filters.index(self) + 1 :]
-        # The next lines repeat the end of `Logger.handle`. On Python 3.13.4 and 3.13.5, a nested call of that method
-        # would drop the record.
+        # The next lines repeat the end of `Logger.handle` instead of calling that method. On Python 3.13.4 and 3.13.5,
+        # a nested call of `Logger.handle` would drop the record.
         if result := stand_in.filter(record):
             stand_in.callHandlers(result if isinstance(result, logging.LogRecord) else record)
         return False

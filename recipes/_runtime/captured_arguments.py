@@ -58,7 +58,10 @@ def captures(**copiers: Callable[[Any], object]) -> Callable[[F], F]:
 
 
 def each(serialize: Callable[[Any], bytes]) -> Callable[[Any], object]:
-    """Return a function that serializes each item of a batch. It leaves a non-collection for the method to reject."""
+    """Return a function that serializes each item of a batch.
+
+    The function returns any other argument unchanged, so that the decorated method can reject it.
+    """
 
     def serialize_batch(values: Any) -> object:
         if type(values) is list or _is_batch(values):

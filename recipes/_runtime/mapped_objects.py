@@ -76,10 +76,10 @@ def _serialized_fields(kind: type) -> tuple[str, ...] | None:
 def load_expired_fields(payload: object) -> bool:
     """Load the fields that a flush has expired, and return whether the payload must be serialized again.
 
-    Call this after serializing it, because a serializer may load the fields itself.
+    Call this after serializing the payload, because a serializer may load the fields itself.
 
     Raises:
-        ValueError: All fields of one of its objects are expired, or some are and cannot be loaded.
+        ValueError: All fields of an object in the payload are expired, or an expired field cannot be loaded.
     """
     if "sqlalchemy.orm" not in sys.modules or not _is_checked.get():
         return False

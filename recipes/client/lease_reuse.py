@@ -59,7 +59,7 @@ class SpareLeases:
         with self._lock:
             if self._closed or present - granted_at > AGE_SECONDS_MAX:
                 return False
-            # At process exit the lease loop stops, so a new sweep would never revoke this lease.
+            # Do not keep the lease at process exit. The lease loop stops then, so no sweep would ever revoke it.
             if not self._sweeping and is_process_exiting():
                 return False
             # A spare lease has no session to notify. Its next holder checks the lease's clock instead.

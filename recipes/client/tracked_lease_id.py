@@ -44,8 +44,8 @@ class PendingPuts:
 
     def value_hashes(self) -> dict[bytes, set[int]]:
         """Return the hashes of the values that may still be put, by key."""
-        # The two collections are read in the opposite order to that in which `end` changes them. So a put that ends
-        # concurrently on another thread is in at least one of the copies.
+        # Read the two collections in this order, because `end` changes them in the opposite order. A put that ends
+        # concurrently on another thread is then in at least one of the copies.
         puts = [put for _, put in self._in_flight.copy()]
         oldest = now() - LATE_SECONDS
         puts += [put for ended_at, put in self._unanswered.copy() if ended_at > oldest]

@@ -70,7 +70,10 @@ def run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], envi
 
 
 def _advise(stderr: BinaryIO, text: str | None) -> None:
-    """Give advice, or say where the manual has some. Without a text, the command has printed its own errors."""
+    """Print advice for an error, or a pointer to the manual.
+
+    ``text`` is the error's message, or None if the command has printed its own errors.
+    """
     from kvserver._manual import is_listed, pointer
     from recipes._runtime.error_classification import NO_LEADER_TEXT
     from recipes.errors import NO_LEADER_ADVICE

@@ -23,14 +23,17 @@ class RecordClaim:
         self._is_new = True
         self._written_at = 0
         self._replaced_lease = 0
-        """The lease of the older process whose record this one has replaced, and may replace again."""
+        """The lease of the older process whose record this process has replaced, and may replace again."""
 
     def renew(self) -> None:
         """Make the next write replace any record."""
         self._is_new = True
 
     async def write(self, key: bytes, lease_id: int, writes: Sequence[Operation]) -> tuple[int, KeyValue | None]:
-        """Apply the writes, unless a newer process owns the key. Return the revision, and that process's record."""
+        """Apply the writes, unless a newer process owns the key.
+
+        Return the revision, and the newer process's record if there is one.
+        """
         # The flag is cleared before the write, so that a call of `renew` during the write is not lost.
         is_new = self._is_new
         self._is_new = False

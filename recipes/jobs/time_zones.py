@@ -56,7 +56,7 @@ def with_standard_zone(moment: datetime) -> datetime:
 def to_utc(local: datetime) -> datetime:
     """Convert a wall time. One in a skipped hour is shifted forward by the gap, whichever library has the zone."""
     moment = local.astimezone(UTC)
-    # This is how far the round trip through UTC moves the wall time back, which is nonzero only for a time that a clock
-    # change skips. Subtracting two datetimes of the same zone compares their wall times.
+    # Compute how far the round trip through UTC moves the wall time back. The result is nonzero only for a time that a
+    # clock change skips. The subtraction compares wall times, because both datetimes have the same zone.
     shifted_back = local - moment.astimezone(local.tzinfo)
     return moment + max(shifted_back, timedelta(0))

@@ -34,7 +34,8 @@ from recipes.locks.wait_rules import Blocker, Permits
 class DeclaredSemaphore(Semaphore):
     """A semaphore whose clients need not agree on the number of permits, and which excludes the lock of its name."""
 
-    # A timeout does not claim that all permits are taken, because the wait may have been for the lock of the same name.
+    # The message of a timeout does not say that all permits are taken, because the caller may have waited for the lock
+    # of the same name.
     _WAITED_FOR = "it is held by {}"
 
     def _contenders(self, session: Session) -> Sequence[Contender]:

@@ -20,6 +20,6 @@ def exclusive_holds(held: object) -> Mapping[str, Held]:
     lock = held._acquirable
     if lock is None or isinstance(held, Leadership):
         return {held.key.rpartition("/")[0]: held}
-    # Take the name from the lock and not from its key. If a Django transaction keeps a nested lock, such as "a/b", this
-    # lock may be held with that lock's key.
+    # Take the name from the lock and not from its key. The lock "a" may be held with the key of a nested lock such as
+    # "a/b", if a Django transaction keeps that key.
     return {to_text(name): held for name in lock._kept_as if lock._is_exclusive}

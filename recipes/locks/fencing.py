@@ -70,7 +70,8 @@ class Held:
         lost: Set when the session ends, another client deletes the key, or the resource is released.
     """
 
-    # A subclass sets this to have a loss logged. Jobs, cron runs and commands leave it None, and log their own message.
+    # A subclass sets this logger if its losses should be logged. Jobs, cron runs and commands leave it None, and log
+    # their own message.
     _loss_logger: logging.Logger | None = None
 
     def __init__(self, contender: HeldKey, session: Session, *, what: str) -> None:

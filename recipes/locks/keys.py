@@ -19,7 +19,7 @@ SIZE = "size"
 """The key under a name that stores its agreed number of permits or members."""
 
 CANDIDATE_SUFFIX = "-elect"
-"""Ends the key of a candidate. From this, tools learn that it does not wait for longer names, as a lock does."""
+"""The suffix of an election candidate's key. It tells tools that the contender ignores the keys of nested names."""
 
 CONTENDER_PATTERN = r"[0-9a-f]{10,16}(?:-[^/]*)?"
 """Matches the last segment of a contender's key. etcd's own locks have no random suffix."""
@@ -51,7 +51,7 @@ def queue_of(key: bytes, lease: int) -> bytes | None:
 
 
 def is_candidate(prefix: bytes, key: bytes, lease: int) -> bool:
-    """Return whether a key under an election's prefix is one of its candidates, and neither data nor a longer name's.
+    """Return whether a key under an election's prefix is a candidate, and not data or a nested election's key.
 
     >>> is_candidate(b"regions/", b"regions/1f2e", 0x1F2E), is_candidate(b"regions/", b"regions/eu/1f2e", 0x1F2E)
     (True, False)

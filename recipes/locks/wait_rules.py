@@ -158,8 +158,8 @@ class Standby(Exclusive):
         found = before[0] if before else []
         self.length = found.count if isinstance(found, RangeResult) else len(found)
         ahead = list(found)[: self.lookback]
-        # Watch only the contenders just ahead if each has its own lease. Contenders that share a lease stall together,
-        # so they are no backup for each other.
+        # If the contenders just ahead all have different leases, watching them is enough. Contenders that share a lease
+        # stall together, so they are no backup for each other.
         if len({item.lease_id for item in ahead}) == self.lookback:
             return Blocker(ahead[0].raw_key, other_key=ahead[-1].raw_key if len(ahead) > 1 else b"")
         self.near_front.set()
@@ -229,7 +229,8 @@ class Permits(SizedRule):
         if has_same_limit:
             return super().following(key)
         # A deploy has changed the limit. A contender with another limit may already be a holder, or get its turn after
-        # this one, so watching its key is useless. Until it has left, read the queue after every release.
+        # this contender, so watching its key is useless. Until that contender has left, read the queue after every
+        # release.
         return Blocker(self.prefixes[0], prefix_end(self.prefixes[0]))
 
 
@@ -255,8 +256,8 @@ class Admission(SizedRule):
         self.group = (0, 0)
 
     def before(self, revision: int = 0) -> list[Get]:
-        # A new contender cannot be in a group yet, so there is nothing to read. Later, its group is the first one whose
-        # last member is not older than the contender.
+        # A new contender cannot be in a group yet, so there is nothing to read. For a contender that has joined, read
+        # the first group whose last member is not older than the contender.
         if not revision:
             return []
         return [Get(group_key(self._groups, revision + 1), range_end=prefix_end(self._groups), limit=1)]

@@ -179,7 +179,8 @@ class Counter:
                 seen = self._seen or await self._look(deadline)
                 if lost is not None and seen.mod_revision != lost.seen.mod_revision:
                     # The counter has changed, so the attempt whose response was lost can no longer be applied. Check
-                    # whether it already was: it would be the first of those changes.
+                    # whether that attempt has already been applied. If so, it made the first change after the value
+                    # that it had read.
                     if await self._made_next_change(operation, lost.seen, deadline):
                         return lost.number
                     lost = None

@@ -1,7 +1,7 @@
 """What all topics and subscribers of one client share, including those of its namespaced views.
 
-The record of confirmed messages is separate (:mod:`recipes.pubsub.erased_messages`), because every publish reads it
-straight from the client's core, and creating it also subscribes it to the client's watches.
+The record of confirmed messages is separate (:mod:`recipes.pubsub.erased_messages`), for two reasons. Every publish
+reads that record straight from the client's core, and creating the record also subscribes it to the client's watches.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Reports the messages that a restore has erased. Only their publisher knows that the store had accepted them.
 
-A client remembers its last message in each topic. When it learns that the store was replaced, from the response to a
-publish or from its watches, it asks the store for those messages. A store that was migrated without loss still has
-them, or has a record that they were trimmed, so nothing is reported.
+A client remembers its last message in each topic. The response to a publish, or a watch, may show that the store was
+replaced. The client then asks the new store for the remembered messages. A store that was migrated without loss still
+has them, or has a record that they were trimmed, so nothing is reported.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from recipes.pubsub.keys import TopicKeys
 logger = get_logger(__name__)
 
 TOPICS_MAX = 1000
-"""A client remembers its last message in this many topics, those to which it has most recently published."""
+"""A client remembers its last message in at most this many topics. It keeps the most recently used topics."""
 
 PROBLEM_SECONDS = 3600.0
-"""How long the problem stays reported. It needs a time limit, as nothing shows that the messages were resent."""
+"""How long the problem stays reported. A time limit is needed, as nothing shows that the messages were resent."""
 
 
 class _LastMessage:

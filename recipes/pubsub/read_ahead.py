@@ -45,8 +45,9 @@ class ReadAhead(Generic[T]):
 
 
 async def _attempt(read: Callable[[], Awaitable[T]]) -> T | None:
-    # Ignore a failure. It may be long past when the result is needed, or be a timeout caused by a handler that blocked
-    # the event loop. If it lasts, the caller's own read reports it. RuntimeError means that the client was closed.
+    # Ignore a failure. Its cause may be gone by the time the result is needed, or it may be a timeout caused by a
+    # handler that blocked the event loop. If the cause persists, the caller's own read reports the error. RuntimeError
+    # means that the client was closed.
     try:
         return await read()
     except (RecipeError, RuntimeError) as error:

@@ -1,6 +1,6 @@
 """Limits how much a client's subscribers read at once when many replay together, as when browsers reconnect.
 
-Without them, the subscribers' pages would make the server reject the application's other requests.
+Without these limits, the subscribers' pages would make the server reject the application's other requests.
 """
 
 from __future__ import annotations

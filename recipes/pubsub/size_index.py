@@ -31,8 +31,8 @@ async def measure(client: Client, state: RetentionState, known: Iterable[Segment
         known: The recorded index.
         keep_bytes: The limit.
     """
-    # Drop the segments that are already trimmed, and those with an offset above the revision of the record that holds
-    # them. The latter are from before a reset of the store.
+    # Drop the segments that are already trimmed. Also drop any segment whose offset is above the revision of the policy
+    # record, because such a segment is from before a reset of the store.
     segments = [one for one in known if state.floor_offset < one[0] < state.policy_revision]
     sizes = await _read_sizes(client, state, segments[-1][0] if segments else 0, keep_bytes)
     if sizes.total() >= keep_bytes:

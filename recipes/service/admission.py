@@ -1,8 +1,9 @@
 """Keeps a started process unready until the store has accepted it, so that a rolling deploy waits.
 
 A new process cannot tell an outage from a wrong endpoint, so it waits in both cases, and the old processes keep
-serving. But an outage must not take an instance out of rotation that has served before. Two kinds of process therefore
-do not wait for an unreachable store: one that has started from its cached settings, and a worker that replaces another.
+serving. But an outage must not take an instance out of rotation once that instance has served. Two kinds of process
+therefore do not wait for an unreachable store: one that has started from its cached settings, and a worker that
+replaces another.
 """
 
 from __future__ import annotations
@@ -47,8 +48,8 @@ class Admission:
         if self._is_over or self._is_accepted() or self._serves_through_outage():
             self._is_over = True
             return False
-        # Do not report "pending" to the registration's own health check. The registration waits for that check, so the
-        # two would wait for each other.
+        # Do not report "pending" to the registration's own health check. The registration waits for that check to pass,
+        # and the check would in turn wait for the registration.
         return self._announcer is None or not health_check.in_health_check.get()
 
     def _is_accepted(self) -> bool:

@@ -36,7 +36,7 @@ METRICS_SECONDS = 5.0
 """How long a scrape waits for a child before it leaves that child out."""
 
 _forking_for: ContextVar[tuple[object, ...]] = ContextVar("recipes_forking_for", default=())
-"""The remote functions that the child being forked has to serve. In any other fork, the child closes their pipes."""
+"""The remote functions that the child being forked has to serve. Any other forked child closes their pipes."""
 
 
 class _RemoteFunction(Generic[T]):
@@ -108,9 +108,9 @@ class _Child(NamedTuple):
         verdicts = await self.verdicts.call(VERDICT_SECONDS)
         if verdicts is not None or not (seconds := self.verdicts.silent_seconds):
             return verdicts
-        # The child has not responded, so it is frozen or some call holds the GIL; waiting for the store causes neither.
-        # A short silence may only mean a busy machine. The child then counts as starting, which keeps the instance
-        # ready if a sibling is ready.
+        # The child has not responded. A long silence means that the child is frozen or that a call holds the GIL, and
+        # waiting for the store causes neither. A short silence may only mean a busy machine. In that case the child
+        # counts as starting, so the instance stays ready if a sibling is ready.
         return Verdicts(BLOCKED, BLOCKED) if seconds > loop_watchdog.BLOCKED_SECONDS else Verdicts(not_ready=STARTING)
 
 
@@ -124,7 +124,7 @@ class ChildProcesses:
 
     @contextmanager
     def forking(self, number: int) -> Iterator[None]:
-        """Return a context manager within which to fork child ``number``. Any earlier such child is replaced."""
+        """Return a context manager within which to fork child ``number``. It replaces any child with that number."""
         child = _Child(_RemoteFunction(lambda: verdicts_of(self._runtime.health())), _RemoteFunction(metrics.collect))
         token = _forking_for.set(child)
         try:

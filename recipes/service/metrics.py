@@ -18,7 +18,7 @@ from recipes._runtime.event_loops.forking import register_after_fork
 from recipes._runtime.instruments import GAUGES, Gauge, Instruments, local_instruments
 
 PROCESS_LABEL = "recipes_process"
-"""Gives each process behind one port its own series, because a summed counter would drop when one is replaced."""
+"""This label gives each process its own series. A sum over the processes would drop when one of them is replaced."""
 
 _Labels = tuple[tuple[str, object], ...]
 

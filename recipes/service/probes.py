@@ -96,8 +96,8 @@ class ProbeServer:
         self._listener.close()
 
     async def _start(self) -> HTTPServer:
-        # Turn keep-alive off. A forked child inherits the open connections, so a client that reused one would not
-        # notice that this process has closed it.
+        # Turn keep-alive off. A forked child inherits the open connections and keeps them open. A client that reused
+        # such a connection would not notice that this process has closed it.
         server = HTTPServer(
             self._app,
             no_keep_alive=True,

@@ -55,7 +55,8 @@ class Views:
             try:
                 run_blocking(internals.wait_until_open(view), loop)
             except ClientError:
-                # Close the view that this call opened. The caller never gets it, so it would keep retrying forever.
+                # Close the view that this call opened. The caller never gets the view, so the view would keep retrying
+                # forever.
                 if is_own:
                     run_blocking(view.close(), loop)
                 raise

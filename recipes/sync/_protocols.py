@@ -72,7 +72,8 @@ def buffered(take: TakeBuffered[T] | None, timeout: float | timedelta | None = N
     """Return the next item if it is already in memory. A timeout is only validated."""
     if timeout is not None:
         check_timeout(timeout)
-    # Waiting for the loop is what gives other greenlets their turn, so they would stall during a long replay.
+    # Under gevent, always go through the event loop. Other greenlets run only while the caller waits for the loop, so
+    # they would otherwise stall during a long replay.
     return None if take is None or runs_greenlets() else take()
 
 

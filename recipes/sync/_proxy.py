@@ -50,7 +50,7 @@ def inner_client(client: object) -> Client:
     Raises:
         TypeError: the argument is not a blocking client, but for example an asynchronous client or a name.
     """
-    # For an asynchronous client, this lookup raises an error with its own advice.
+    # If the caller passed an asynchronous client, this lookup itself raises an error with specific advice.
     inner = getattr(client, "_inner", None)
     if inner is None:
         raise TypeError(f'client={client!r}: pass the client first, then the name: Lock(kv, "name")')

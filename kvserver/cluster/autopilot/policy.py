@@ -295,7 +295,7 @@ class HealingPolicy:
         # that is scaled down stops its highest-numbered pods.
         ordered = sorted(self._voters, key=lambda one: (not is_present(one.member_id), len(one.name), one.name))
         if self._raft.id not in [voter.member_id for voter in ordered[:size]]:
-            # This leader is among the voters to remove. Transfer the leadership before removing any of them, because a
+            # This leader is among the voters to remove. Transfer the leadership before removing any voter, because a
             # new leader restarts the autopilot's timers.
             return self._hand_over(ordered[:size])
         leaving = ordered[-1]

@@ -113,10 +113,11 @@ class MachineStatus(JsonValue):
 
     Attributes:
         machine: The responding machine.
-        sees: The sorted IDs of the machines at its ``--join`` addresses. Empty until it sees the expected number.
+        sees: The sorted IDs of the machines at its ``--join`` addresses. The tuple is empty until the expected number
+            of machines has responded.
         promise: The bootstrap proposal that it has agreed to, or has started with.
         cluster_id: The cluster whose data it has, or 0.
-        hindrance: Why it cannot bootstrap. The name is part of the wire format.
+        hindrance: Why the machine cannot bootstrap. This field's name is part of the wire format.
         content: Identifies the backup that it would start from, or "".
         served: The IDs of its cluster's members that have served clients.
     """

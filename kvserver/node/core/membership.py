@@ -163,17 +163,17 @@ class Membership:
         urls = {url for member in others for url in member.peer_urls}
         newcomer = MemberMessage.FromString(change.context)
         if newcomer.isLearner and newcomer.name:
-            # Skip the checks for a learner that already has a name, which marks a change that the autopilot has
-            # validated. Such a change adds a spare in place of a voter, or moves a member (see `move`), and may reuse a
-            # peer URL.
+            # Skip the checks for a new learner that already has a name. The name shows that the autopilot has validated
+            # the change. Such a change adds a spare in place of a voter, or moves a member (see `move`), and may reuse
+            # a peer URL.
             return
         if not urls.isdisjoint(newcomer.peerURLs):
             raise errors.PeerUrlExistsError
         if single.type is ConfChangeType.ADD_LEARNER_NODE:
             learners = sum(member.is_learner for member in others)
             if is_too_old(self.cluster_version or OLDEST_CLUSTER_VERSION, MANY_LEARNERS_VERSION):
-                # Older cluster versions rejected a second learner when its entry was applied. Their logs may hold such
-                # an entry, so the old limit still applies to them.
+                # Older cluster versions rejected a second learner only when they applied its entry, so the log may hold
+                # such an entry. Keep the old limit for those versions, so that the entry is still rejected.
                 learners_max = LEARNERS_MAX
             if learners_max is not None and learners >= learners_max:
                 raise errors.TooManyLearnersError

@@ -107,8 +107,9 @@ class SnapshotSchedule:
         if index - self._index >= self._count and self.bytes_since >= self._bytes - limits.SNAPSHOT_SMALL_BYTES:
             self._wanted = True
         elif self.bytes_since >= self._log_bytes:
-            # The log size that triggers a snapshot scales with the store, which may have shrunk since the last
-            # snapshot. This bounds both the size of the log and the write amplification.
+            # The log size that triggers a snapshot scales with the store's size. That scaling bounds both the size of
+            # the log and the write amplification. Use the store's current size, because the store may have shrunk since
+            # the last snapshot.
             size = self._machine.store.size_bytes
             if self.bytes_since >= max(min(self._bytes, size), size // limits.SNAPSHOT_STATE_SHARE):
                 self._wanted = True
@@ -228,8 +229,8 @@ class GroupCommit:
             raft = self._raft
             # The log before the snapshot is about to be deleted and may hold the last hard state, so rewrite it.
             commit = min(raft.commit_index, raft.log.handed_stable)
-            # If this marker is written before an earlier write that failed for lack of disk space, store a lower commit
-            # index. The retry of that write may replace entries that are on disk now, so they must not be marked as
+            # Store a lower commit index if this marker overtakes an earlier write that failed for lack of disk space.
+            # The retry of that write may replace entries that are on disk now, so those entries must not be marked as
             # committed.
             if self._overtaken is not None:
                 commit = raft.log.committed_limit() if raft.log.snapshot is None else raft.log.applied

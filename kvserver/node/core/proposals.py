@@ -76,8 +76,8 @@ def decode_batch(payload: bytes) -> tuple[int, list[bytes]]:
     ):
         raise KvError("kvserver: a batch of proposals is malformed")
     if not all(log_records.is_forwardable(data[log_records.FORWARDED_BYTES :]) for data in datas):
-        # Reject an entry of an unknown kind here. Once in the log, it would crash every member that does not support
-        # the kind, and again at every restart.
+        # Reject an entry of an unknown kind here. Once in the log, the entry would crash every member that does not
+        # support its kind, and would crash them again at every restart.
         raise errors.NotCapableError
     return term, datas
 

@@ -549,7 +549,8 @@ class StateMachine:
     def _apply_txn(self, data: bytes, request: object) -> Result | Job:
         if isinstance(request, Txn):
             # If no client on this member waits for the response, the txn's reads can be skipped. Such a txn arrives
-            # here already parsed if that was needed to check permissions or space, or if it was too large to prune.
+            # here already parsed in two cases: it was parsed to check permissions or space, or it was too large to
+            # prune.
             if not self._has_waiter and request.has_ranges and request.summary.is_plain and not request.is_long:
                 request.drop_reads()
         elif self._has_waiter or len(data) > TXN_BYTES_COUNTED_MAX:
@@ -720,7 +721,8 @@ class StateMachine:
                 "start the newer version, or restore a backup"
             )
         if is_too_old(version, self.membership.cluster_version):
-            # Ignore a lower version. A log may hold one after a higher one, but the cluster version never decreases.
+            # Ignore a lower version. The log may hold a lower version after a higher one, but the cluster version never
+            # decreases.
             return b""
         self.membership.cluster_version = version
         log.info("enabled capabilities for version %s", self.membership.cluster_version)

@@ -129,8 +129,9 @@ class Recovery:
         ahead = self._snapshotter.newest_valid(lambda info: info.index > last_index)
         if ahead is None:
             return
-        # --force-new-cluster votes in a new term, saves a snapshot, and then records the snapshot in the log. A
-        # snapshot in a term without entries means that it was interrupted before the last step, so no log is missing.
+        # --force-new-cluster votes in a new term, saves a snapshot, and then records the snapshot in the log. If the
+        # snapshot's term has no entries, that procedure was interrupted before its last step, so no part of the log is
+        # missing.
         if ahead.term == self.hard_state.term > last_term:
             return
         voters = StateHeader.decode(next(self._snapshotter.open(ahead), b""), ahead.name).conf_state.voters

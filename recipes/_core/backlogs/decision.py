@@ -1,7 +1,8 @@
 """Decides how many items a backlog may hold, from what was read about it and about the store. No I/O and no clock.
 
-All backlogs stop growing where the store is *crowded*, which leaves the rest to locks, discovery and settings. Only a
-*short* backlog still accepts items there, so that a consumer that keeps up does not suffer from one that is down.
+All backlogs stop growing once the store is *crowded* (80% full), which leaves the rest for locks, discovery and
+settings. Only a *short* backlog still accepts items then, so that a consumer that keeps up is not blocked by the
+backlog of one that is down.
 """
 
 from __future__ import annotations
@@ -13,51 +14,58 @@ from kvserver.limits import SPACE_GROWTH_SHARE
 from recipes._core.store_quota import StoreSpace
 
 CROWDED_SHARE = 0.8
-"""The share of the quota at which the store is crowded. One topic may take half of it."""
+"""The store counts as crowded once this share of its quota is used. One topic may take half of that share."""
 
 CEILING_SHARE = 0.85
 """The *ceiling*: from this share on, new dead letters count as a backlog too."""
 
 SHORT_SHARE = 0.0025
-"""A backlog is short below this share of the quota."""
+"""A backlog counts as short while it takes less than this share of the quota."""
 
 KEPT_SHARE = 0.8
-"""Handled messages are trimmed beyond this share of their topic's capacity."""
+"""Handled messages are trimmed once a topic exceeds this share of its capacity."""
 
 HANDLED_BYTES_MAX = 16 * 1024 * 1024
 HANDLED_SHARE = 0.05
-"""A service keeps a topic's handled messages up to that size, or up to this share of the quota if that is less."""
+"""A service keeps handled messages up to ``HANDLED_BYTES_MAX`` per topic, or this share of the quota if less."""
 
 BACKLOG_MAX = 1_000_000
 """A topic is full at this many messages, however small they are."""
 
 ITEM_OVERHEAD_BYTES = 300
-"""What an item takes in a server's memory besides its key and its value."""
+"""The memory that a server needs for an item, in addition to its key and its value."""
 
 ETCD_PAGE_BYTES = 4096
 
 
 class Holding(NamedTuple):
-    """What a backlog holds: ``items`` messages or jobs, whose mean size is ``item_bytes``, and dead letters."""
+    """The contents of a backlog: ``items`` messages or jobs with the mean size ``item_bytes``, and dead letters."""
 
     items: int
     item_bytes: int
     dead_bytes: int = 0
-    is_read: bool = False  # Its consumers are running.
-    # The other fields describe a topic, which keeps up to `messages_kept` messages even if they are handled.
+    # This is True if the backlog's consumers are running.
+    is_read: bool = False
+    # The remaining fields apply only to a topic. A topic keeps up to `messages_kept` messages even after they are
+    # handled.
     messages_kept: int | None = None
     declared_count: int = 0  # The `keep_messages` that another program has declared.
     has_declared_age: bool = False
-    has_other_bound: bool = False  # A declared size limits it, or a declaration lifts the limit on its count.
+    # This is True if a program has declared a size limit, or has removed the limit on the number of messages.
+    has_other_bound: bool = False
     has_groups: bool = True
-    awaits_group: bool = False  # It has no groups, and has never dropped a message.
-    awaiting_bytes: int = 0  # The size of the other topics of that kind.
-    keeps_little: bool = False  # It has a service's lower limit for handled messages.
-    is_store_full: bool = False  # The store has just rejected a message.
+    # This is True if the topic has no groups and has never dropped a message, so that its first group may still come.
+    awaits_group: bool = False
+    # This is the total size of the other topics that may be waiting for their first group.
+    awaiting_bytes: int = 0
+    # This is True if a service's lower limit for handled messages applies.
+    keeps_little: bool = False
+    # This is True if the store has just rejected a message for lack of space.
+    is_store_full: bool = False
 
 
 class Decision(NamedTuple):
-    """The backlog is full at ``capacity`` items, and its handled messages are trimmed until ``keep`` items are left."""
+    """A backlog's limits. It is full at ``capacity`` items, and handled messages are trimmed down to ``keep`` items."""
 
     capacity: int
     keep: int = 0
@@ -73,7 +81,8 @@ def limit_decision(space: StoreSpace, held: Holding) -> Decision:
     cost = item_cost(space, held.item_bytes)
     dead_items = held.dead_bytes // cost if space.used >= space.quota * CEILING_SHARE else 0
     others = space.used - (held.items + dead_items) * cost
-    # These may grow beyond the ceiling: messages that must stay, and a consumed backlog if history may fill the store.
+    # Two kinds of backlog may grow beyond the ceiling. One is a topic whose messages must be kept. The other is a
+    # backlog with running consumers, if the store's usage includes history (as on etcd) and so may not be live data.
     goes_last = held.awaits_group or held.has_declared_age or (held.is_read and space.has_history)
     end = above_ceiling(space, thirds=1) if goes_last else space.quota * CROWDED_SHARE
     room = max(end - others, short_bytes(space))
@@ -85,7 +94,8 @@ def limit_decision(space: StoreSpace, held: Holding) -> Decision:
     capacity = max(capacity, round(held.declared_count / KEPT_SHARE))
     keep = min(held.messages_kept, max(1, int(capacity * KEPT_SHARE)))
     own_limit = topic_bytes(space) * KEPT_SHARE
-    # Broadcast topics look as if they awaited a group. They give way once they exceed one topic's limit together.
+    # A topic that is used only for broadcasts never gets a group, but looks as if it were waiting for its first group.
+    # So trim the waiting topics normally once their total size exceeds the limit for one topic.
     gives_way = held.items >= capacity and held.awaiting_bytes + held.items * cost > own_limit
     if held.has_declared_age or (held.awaits_group and not gives_way):
         keep = max(keep, min(held.messages_kept, int(own_limit // cost)))
@@ -97,29 +107,32 @@ def limit_decision(space: StoreSpace, held: Holding) -> Decision:
 
 
 def item_cost(space: StoreSpace, item_bytes: int) -> int:
-    """Return the space that an item takes. etcd stores large items in pairs, and gives each pair whole pages."""
+    """Return the space that an item takes in the store. etcd packs large items in pairs, each pair on whole pages."""
     cost = item_bytes + ITEM_OVERHEAD_BYTES
     half_page = ETCD_PAGE_BYTES // 2
     return math.ceil(cost / half_page) * half_page if space.has_history and 2 * cost > half_page else cost
 
 
 def short_bytes(space: StoreSpace) -> float:
-    """Return the size of a short backlog. It falls to 0 above the ceiling, so that no number of them fills kvserver."""
+    """Return the size up to which a backlog counts as short.
+
+    On kvserver it shrinks to 0 above the ceiling, so that many short backlogs together cannot fill the store.
+    """
     left = (SPACE_GROWTH_SHARE - space.used / space.quota) / (SPACE_GROWTH_SHARE - CEILING_SHARE)
     return space.quota * SHORT_SHARE * (1 if space.has_history else min(1, max(0, left)))
 
 
 def topic_bytes(space: StoreSpace) -> float:
-    """Return the most that one topic may take."""
+    """Return the most bytes that one topic may take."""
     return space.quota * CROWDED_SHARE / 2
 
 
 def handled_bytes(space: StoreSpace) -> int:
-    """Return a service's limit for the handled messages of a topic."""
+    """Return how many bytes of handled messages a service keeps in a topic."""
     return min(HANDLED_BYTES_MAX, int(space.quota * HANDLED_SHARE))
 
 
 def above_ceiling(space: StoreSpace, thirds: int) -> float:
-    """Return the store's size at so many thirds of the way from the ceiling to where it rejects writes."""
+    """Return a store size that lies ``thirds``/3 of the way from the ceiling to the size at which writes fail."""
     end = 1 if space.has_history else SPACE_GROWTH_SHARE
     return space.quota * (CEILING_SHARE + (end - CEILING_SHARE) * thirds / 3)

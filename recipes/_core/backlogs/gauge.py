@@ -1,4 +1,4 @@
-"""What one client knows about the store's space and its backlogs, and when it has to ask again."""
+"""What one client knows about the store's free space and its backlogs, and when it has to check again."""
 
 from __future__ import annotations
 
@@ -20,27 +20,33 @@ from recipes.client.lease_clock import now
 from recipes.client.txn import Get
 
 CHECKS_PER_ROOM = 16
-"""A producer asks again when this fraction of the room that it last saw may have been used."""
+"""A producer checks the store's space again after it may have used 1/16 of the room that it last saw."""
 
 PROBLEM_SECONDS = 60.0
-"""How long a backlog's state and its problem outlast the last check. An idle producer does not check."""
+"""How long a backlog's state and its reported problem are kept after the last check.
+
+They have to expire, because an idle producer makes no further checks.
+"""
 
 SAMPLE_BYTES = 256 * 1024
-"""A sample grows until it has this size, or about a hundred items of each key range."""
+"""To estimate sizes, items are read up to this many bytes, or up to about a hundred items per key range."""
 
 
 @dataclass
 class BacklogState:
-    """What a client knows about one backlog. A program may create a ``Topic`` or a ``Queue`` for each write."""
+    """What a client knows about one backlog. All of its ``Topic`` or ``Queue`` objects for that backlog share this."""
 
     # The results of the last check. `refusal` is the error's text, or empty. `behind` names the slowest groups.
     refusal: str = ""
     behind: Sequence[str] = ("",)
     space: StoreSpace | None = None
     checked_at: float = -math.inf
-    full_since: float = 0.0  # When it became full, or when its consumers last made progress after that.
-    full_length: int = 0  # Its length when it became full.
-    items_allowed: int = 0  # The value of `items` at which it would have that length again.
+    # When the backlog became full, or its consumers last made progress since.
+    full_since: float = 0.0
+    # The backlog's length when it became full.
+    full_length: int = 0
+    # The value of `items` at which the backlog would reach `full_length` again.
+    items_allowed: int = 0
     is_read: bool = False
     # The client's own writes: their number and size so far, and the time of the last one.
     items: int = 0
@@ -57,18 +63,23 @@ class Gauge:
     def __init__(self) -> None:
         self.space = StoreSpace()
         self.is_crowded = False
-        self.credit = 0.0  # The bytes that it may write before it asks again, or 0 if it has never asked.
-        self.unchecked = 0.0  # The bytes that it has written since.
-        self.revision = 0  # The revision of its last write. The distance to `space.revision` shows others' writes.
+        # The client may write this many bytes before it checks the space again. The value is 0 before the first check.
+        self.credit = 0.0
+        # The client has written this many bytes since the last check.
+        self.unchecked = 0.0
+        # The client's last write. Revisions since `space.revision` include others' writes.
+        self.revision = 0
         self.reclaim_at = -math.inf
         self.backlogs: WeakValueDictionary[tuple[bytes, str], BacklogState] = WeakValueDictionary()
-        self.recent: dict[tuple[bytes, str], BacklogState] = {}  # Strong references to the recently checked.
+        # Keeps recently checked states alive.
+        self.recent: dict[tuple[bytes, str], BacklogState] = {}
         self._asked_at = -math.inf
 
     async def ask(self, client: Client) -> None:
-        """Read the store's space, and renew the credit."""
+        """Read the store's space, and recompute how much the client may write before the next check."""
         if self.space.has_history:
-            # etcd updates its size only every 100 ms. In that time, a fast producer could fill a small store unseen.
+            # Wait, because etcd updates its reported size only every 100 ms. Otherwise a fast producer could fill a
+            # small store before the size shows it.
             share = self.unchecked / max(self.credit, self.space.quota * SHORT_SHARE * 4)
             await asyncio.sleep(self._asked_at + POLL_SECONDS * min(1, share) - now())
         space = self.space = await store_space(client)

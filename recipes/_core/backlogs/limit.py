@@ -1,6 +1,7 @@
 """Admits writes to a backlog, delays them, or refuses them. :mod:`~recipes._core.backlogs.decision` has the rule.
 
-A write is counted before it is sent. It needs a request only if the client's credit is spent, or the backlog is full.
+A write is counted before it is sent. Admitting it needs a request only if the backlog is full, or if the client has
+used up its *credit*: the bytes that it may write between two checks.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ from recipes.errors import QueueFullError, RecipeError
 logger = get_logger(__name__)
 
 is_promised: ContextVar[bool] = ContextVar("recipes_promised_write", default=False)
-"""Whether the write was admitted before its database transaction committed. A refusal would now lose it."""
+"""Whether the current write was admitted before its database transaction committed, and so must not be refused."""
 
 reclaimers: list[Callable[[Client], Awaitable[int]]] = []
-"""Each deletes handled items of other backlogs, and returns their number. Topics add theirs."""
+"""Functions that free space by deleting handled items of other backlogs, and return how many they deleted."""
 
 
 class BacklogLimit:
@@ -50,7 +51,10 @@ class BacklogLimit:
 
     _error = QueueFullError
     _first_credit = 0
-    """The bytes that a new client may write before it asks. Only topics allow any, as a key marks them as full."""
+    """How many bytes a new client may write before its first check of the store's space.
+
+    Only topics allow such writes, because a full topic has a marker key that stops them.
+    """
 
     def __init__(self, client: Client, subject: str, waiters: str, old_dead: str = "", **parts: Sequence[str]) -> None:
         self.gauge = gauges.get(client._core) or gauges.setdefault(client._core, Gauge())
@@ -66,7 +70,8 @@ class BacklogLimit:
         gauge = self.gauge
         state = self.state
         cost = size + items * ITEM_OVERHEAD_BYTES
-        # Each revision since the last check may be a write like this one, by another producer.
+        # Estimate what all producers have written since the last check, by assuming that each new revision was a write
+        # of this size.
         written = (gauge.revision - gauge.space.revision) * cost if gauge.credit else cost
         credit = gauge.credit or self._first_credit
         is_spent = gauge.unchecked >= credit or written > credit
@@ -79,7 +84,7 @@ class BacklogLimit:
         return True
 
     def wrote(self, revision: int) -> None:
-        """Note that a write has succeeded, at or after a revision. This is a hot path."""
+        """Record that a write has succeeded at ``revision`` or later. This is a hot path."""
         self.gauge.revision = revision
         self.state.written_at = now()
         if (signal := current_stop.get()) is not None:
@@ -94,11 +99,12 @@ class BacklogLimit:
         *,
         waits: bool = True,
     ) -> float:
-        """Count a write once there is room, and return the seconds that are left for it. Raises ``QueueFullError``.
+        """Wait for room and count a write. Return the seconds left for the write, or raise ``QueueFullError``.
 
         Args:
-            is_duplicate: Returns whether the items are stored already. A repetition needs no room.
-            waits: Whether to give the consumers a moment to catch up. A handler that has written waits without limit.
+            is_duplicate: Returns whether the items are stored already. A duplicate needs no room.
+            waits: Whether to wait briefly for the consumers to catch up. A handler that has already published or
+                enqueued something waits without a time limit.
         """
         await to_loop()
         began = now()
@@ -110,7 +116,8 @@ class BacklogLimit:
         refusal = Refusal(asyncio.get_running_loop(), self._client._core.channel, is_refused)
 
         def is_patient() -> bool:
-            # Without this condition, every short-lived producer would wait for consumers that are down.
+            # Wait only if the backlog has running consumers, or has accepted a write from this client before. Otherwise
+            # every short-lived producer would wait for consumers that are down.
             may_drain = state.is_read or state.written_at > -math.inf
             return waits and may_drain and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 4)
 
@@ -124,18 +131,21 @@ class BacklogLimit:
                 refusal.written_at = state.written_at if signal is None or signal.has_written else -math.inf
                 raise remember(self._error(state.refusal), refusal)
         self.admits(items, size, force=True)
-        # The result has only two values, because concurrent puts share a txn only if their timeouts are equal.
+        # Return one of only two values instead of the exact remaining time, because concurrent puts share a txn only if
+        # their timeouts are equal.
         return seconds if now() < began + seconds / 10 else seconds / 2
 
     async def _is_refused(self, source: Source | None, items: int, size: int, seconds: float) -> bool:
-        """Return whether the caller may not write. Wait at most ``seconds`` for a check, and else use the last one.
+        """Return whether the write is refused. If a check takes longer than ``seconds``, use the previous result.
 
         Raises:
-            QueueFullError: the caller is part of a ring that has no room left. It has to fail, or the ring would hang.
+            QueueFullError: The caller is in a cycle of handlers that wait for each other's backlogs, and no room is
+                left. It has to fail, or the cycle would deadlock.
         """
         gauge = self.gauge
         state = self.state
-        # A ring drains slowly if each of its writes waits for a check. Well below its limit, the check runs beside it.
+        # Handlers that wait for each other in a cycle (a ring) may exceed the limit. They would drain slowly if each
+        # write waited for a check, so the check runs in the background while the store is below the ceiling.
         is_exempt = state.refusal and source in state.rings and state.rings[source].has_found_ring
         has_margin = gauge.space.used + gauge.unchecked < above_ceiling(gauge.space, thirds=0)
         deadline = now() + (0 if is_exempt and has_margin else seconds)
@@ -146,7 +156,8 @@ class BacklogLimit:
             if not await self.refresh(deadline, asks=is_due):
                 break
             is_due = is_stale = False
-        # A full backlog accepts an item for each finished one, until the store is about to reject all writes.
+        # A full backlog accepts one new item for each item that its consumers finish, until the store is about to
+        # reject all writes.
         may_replace = gauge.space.used < above_ceiling(gauge.space, thirds=2 if gauge.space.has_history else 1)
         if not state.refusal or (may_replace and state.items + items <= state.items_allowed):
             return False
@@ -171,13 +182,14 @@ class BacklogLimit:
         return bool(state.refusal) and now() >= state.checked_at + interval
 
     def _start(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[bool]:
-        """Start a task that ends with the client, and whose result is whether it has succeeded."""
+        """Start a task that is cancelled when the client closes. Its result is whether ``work`` has succeeded."""
 
         async def run() -> bool:
             try:
                 await work()
             except (RecipeError, RuntimeError, TimeoutError, StopAsyncIteration) as error:
-                # If the store is unreachable, the role is too narrow or the client is closed, the next write says so.
+                # The store is unreachable, the role lacks a permission or the client is closed. The next write reports
+                # that.
                 logger.debug("%s: its backlog could not be checked: %s", self._subject, error)
                 return False
             return True
@@ -187,7 +199,7 @@ class BacklogLimit:
         return task
 
     async def refresh(self, deadline: float, *, asks: bool = True, always: bool = False) -> bool:
-        """Join the check in flight, or start one. Return whether it has succeeded by the deadline."""
+        """Wait for the running check, or start one. Return whether it has succeeded by the deadline."""
         await to_loop()
         task = self.state.checking
         if task is None or task.done() or task.get_loop() is not asyncio.get_running_loop():
@@ -196,7 +208,10 @@ class BacklogLimit:
         return task.done() and not task.cancelled() and task.result()
 
     async def _ask_and_check(self, asks: bool, always: bool) -> None:
-        """Read the store's space, and the backlog if it may be full. Delete handled messages before refusing it."""
+        """Read the store's space, and measure the backlog if it may be full.
+
+        If the backlog is full and the store is crowded, delete handled messages and measure again.
+        """
         gauge = self.gauge
         if asks or gauge.unchecked >= gauge.credit:
             await gauge.ask(self._client)
@@ -211,7 +226,7 @@ class BacklogLimit:
                 gauge.reclaim_at = now()
 
     async def _check(self) -> None:
-        """Read the backlog, and conclude whether it is full."""
+        """Measure the backlog, and record whether it is full."""
         state = self.state
         starts = {to_bytes(prefix): part for part, prefixes in self._parts.items() for prefix in prefixes}
         found = await sample(self._client, [(start, prefix_end(start)) for start in starts])
@@ -219,7 +234,7 @@ class BacklogLimit:
         for part, (count, size) in zip(starts.values(), found, strict=True):
             counts[part] += count
             sizes[part] += size
-        # The sample has the oldest jobs, so this producer's newer ones may be larger.
+        # The sample has only the oldest jobs. This producer's newer jobs may be larger, so use the larger mean size.
         item_bytes = max(sizes["items"] // max(1, counts["items"]), state.size // max(1, state.items))
         state.is_read = counts["readers"] > 0
         letter_bytes = sizes["dead"] // max(1, counts["dead"]) + ITEM_OVERHEAD_BYTES
@@ -233,14 +248,17 @@ class BacklogLimit:
         self._conclude(refusal if is_full else "", held.items + counts["dead"])
 
     async def _new_dead_letters(self, total: int) -> int:
-        """Return how many dead letters were added above the ceiling. Older ones do not show that jobs still fail."""
+        """Return how many dead letters were added since the store reached the ceiling.
+
+        Older dead letters are not counted, because they do not show that jobs are still failing.
+        """
         if not (total and self._old_dead):
             return total
         stored = await self._client.get(self._old_dead)
         has_room = self.gauge.space.used < above_ceiling(self.gauge.space, thirds=0)
         old = total if stored is None or has_room else min(total, int(stored.value))
         is_recorded = stored is not None and old == int(stored.value)
-        # The key expires, because no check updates it while the store has room.
+        # Give the key a TTL. No check updates the key while the store has room, so its count would become outdated.
         record = partial(self._client.put, self._old_dead, str(old), ttl=timedelta(days=1))
         return total - old if is_recorded or await if_permitted(fits(record()), False) else total
 

@@ -1,7 +1,8 @@
 """Finds handlers that wait for each other's backlogs in a ring, by edge chasing (Chandy, Misra and Haas).
 
-A handler that waits for a backlog keeps a leased key below it. The key names the consumers that are behind there, and
-the consumers that wait for them through this handler. A consumer that is in both lists waits for itself.
+A handler that waits for a backlog keeps a leased key under that backlog's prefix for waiters. The key holds two lists:
+the backlog's lagging consumers, and the consumers that wait for those lagging consumers through this handler. A
+consumer that is in both lists waits for itself.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ from recipes.client.lease_clock import now
 
 
 class RingSearch:
-    """One client's search for the handlers of one source that wait for one backlog. It runs for as long as they do."""
+    """Searches for a ring on behalf of the handlers of one source that wait for the same backlog.
+
+    The search runs for as long as those handlers wait.
+    """
 
     def __init__(self) -> None:
         self.task: asyncio.Task[bool] | None = None
@@ -27,13 +31,13 @@ class RingSearch:
         self._asked_at = 0.0
 
     def is_ring(self, source: Source, blockers: Sequence[Source]) -> bool:
-        """Return whether one of the consumers that are behind is known to wait for ``source``."""
+        """Return whether one of ``blockers``, the backlog's lagging consumers, is known to wait for ``source``."""
         self._blockers = sorted(map(repr, blockers))
         self._asked_at = now()
         return self.has_found_ring or source in blockers
 
     async def run(self, client: Client, source: Source, prefix: str) -> None:
-        """Keep this handler's key below ``prefix``, and poll the keys of those that wait for ``source``."""
+        """Keep this handler's key below ``prefix``, and poll the keys of the handlers that wait for ``source``."""
         lease = await client.grant_lease(math.ceil(REVIEW_SECONDS))
         stored = ""
         try:

@@ -214,8 +214,8 @@ def post_after_fork(function: Callable[[], object]) -> None:
         background_loop().call_soon_threadsafe(call_after_hooks)
 
     if uses_gevent():
-        # Start from a greenlet. gevent's subprocess module also runs the fork hooks, but its child never yields before
-        # exec, so no thread is started there.
+        # Start the thread from a greenlet. gevent's subprocess module also runs the fork hooks. Its child never yields
+        # before exec, so the greenlet never runs in that child, and no thread is started.
         sys.modules["gevent"].spawn(start)
     else:
         start()

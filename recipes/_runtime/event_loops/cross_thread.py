@@ -69,8 +69,8 @@ class RemoteCall(Generic[T]):
         result = await (_resumed(work) if getattr(work, "cr_suspended", False) else work)
         assert self.task is not None
         self.task.remove_done_callback(on_failure)
-        # Drop the task here, so that it is freed on the loop's thread. On the caller's thread, an interrupt that
-        # arrived during one of its finalizers would be swallowed.
+        # Drop the task here, so that it is freed on the loop's thread. If the task were freed on the caller's thread,
+        # an interrupt that arrived during one of the task's finalizers would be swallowed.
         self.task = None
         self._succeed(result)
 

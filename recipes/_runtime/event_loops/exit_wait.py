@@ -1,14 +1,15 @@
 """Makes the exit wait briefly for the validators and listeners that are running on daemon threads.
 
-The interpreter kills a daemon thread that wakes up during its finalization. If that thread is inside an extension, as a
+While it finalizes, the interpreter kills any daemon thread that wakes up. If that thread is inside an extension, as a
 pydantic validator is, the process ends with SIGABRT or SIGSEGV.
 
 The wait follows all ``atexit`` hooks, because a hook of the application may still need a validator, or wait for the
 queued calls of a listener. No call starts once the wait has begun. A child process that leaves through ``os._exit`` is
 not finalized, and needs no wait. A Ctrl-C while the interpreter joins the program's thread pools skips the wait.
 
-The wait keeps every daemon thread running, although the exit has stopped renewing leases. It therefore ends before a
-lease can expire under which a thread still works: mutual exclusion matters more than a clean exit status.
+The wait keeps every daemon thread running, although the exit has stopped renewing leases. If a thread still works
+under a lease, the wait therefore ends before that lease can expire. Mutual exclusion matters more than a clean exit
+status.
 """
 
 from __future__ import annotations

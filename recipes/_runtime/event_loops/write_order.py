@@ -91,7 +91,8 @@ class WriteOrder:
         if (successor := _outcome_of(write)) is not write:
             self._track(successor, self._in_flight[write])
         elif not write.cancelled() and (error := write.exception()) is not None and _is_unanswered(error):
-            # Reading the exception also marks it as retrieved, which an interrupted caller never does.
+            # Reading the exception also marks it as retrieved. The interrupted caller never reads it, so asyncio would
+            # log it otherwise.
             self._track(_deadline_of(cast("UnaryFuture", write)), self._in_flight[write])
         del self._in_flight[write]
         if not self._in_flight:

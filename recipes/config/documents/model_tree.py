@@ -130,6 +130,6 @@ def is_volatile(field: DeclaredField) -> bool:
     try:
         return field.factory is not None and bool(field.factory() != field.factory())
     except Exception:
-        # A factory can fail, for example because an environment variable is missing. The field's value cannot have come
-        # from the factory then.
+        # A factory can fail, for example because an environment variable is missing. In that case the field's value did
+        # not come from the factory, so the field is not volatile.
         return False

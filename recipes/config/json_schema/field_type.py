@@ -26,7 +26,10 @@ DEPTH_MAX = 50
 
 _COMPARED_NAMES_MAX = 64
 _NEIGHBOURS = 3
-"""In a large model, an unknown name is compared only with this many neighbours in sort order, for linear time."""
+"""In a large model, an unknown name is compared only with this many neighbours in sort order.
+
+That limit keeps the total time linear.
+"""
 
 ALIASES_MARK = "x-aliases"
 """Lists the other paths that a field has. JSON Schema names only one."""
@@ -351,8 +354,8 @@ class FieldType:
         """Return the declared name that is most like an unknown one, or ""."""
         candidates = self._main_names
         if len(candidates) > _COMPARED_NAMES_MAX:
-            # There are too many names to compare them all. A typo leaves the start or the end of a name intact, so the
-            # right name sorts near it, either as written or reversed.
+            # There are too many names to compare them all. A typo leaves the start or the end of a name intact. So the
+            # right name is near the misspelled name when the names are sorted, either as written or spelled backwards.
             forward, backward = self._sorted_names
             candidates = {*_neighbours(name, forward), *(one[::-1] for one in _neighbours(name[::-1], backward))}
         return next(iter(difflib.get_close_matches(name, candidates, 1)), "")
@@ -408,8 +411,8 @@ class FieldType:
         if len(self._groups) < 2:
             return False
         if not self._matching_tags(weak):
-            # The weaker group's tag (its discriminator value) matches no variant, and may be a typo. Unless the
-            # stronger group overrides the tag, do not let it decide here. It then stays in the merged data, where the
+            # The weaker group's tag (its discriminator value) matches no variant, and may be a typo. Ignore the tag in
+            # this comparison, unless the stronger group overrides it. The tag then stays in the merged data, and the
             # model rejects it.
             weak = {name: value for name, value in weak.items() if name in strong}
         return not set(self._chosen_by(weak)) & set(self._chosen_by(strong))

@@ -1,8 +1,8 @@
 """Tracks which versions of a configuration were rejected, and which versions the store has lost.
 
-A version is *lost* if this process has seen it, and the store now has an older version or none without a deletion. That
-happens when the store is restored from a backup, or comes back empty. For later processes, this information is saved in
-the cache file and in the store (:mod:`recipes.config.reporting.last_good`).
+A version is *lost* if this process has seen it, but the store now has an older version or no version, although nothing
+was deleted. That happens when the store is restored from a backup, or comes back empty. For later processes, this
+information is saved in the cache file and in the store (:mod:`recipes.config.reporting.last_good`).
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ class Rotation(Generic[Model]):
         return self._settled.contents != self._files.accepted or bool(self._settled.unreadable or self.rejection)
 
     def poll(self) -> bool:
-        """Check the files, and return whether they have new contents that were the same at the previous check."""
+        """Check the files, and return whether they have new contents that have not changed since the previous check."""
         reading = self._files.read()
         has_settled = reading.stamp == self._polled and reading[1:] != self._settled[1:]
         self._polled = reading.stamp
@@ -92,7 +92,8 @@ class Rotation(Generic[Model]):
         if pending:
             reasons.append(f"the file of {', '.join(field.name for field in pending)} is invalid: {error}")
 
-        # Accept a missing or empty file only if the settings do not depend on it, as when a document overrides it.
+        # Report a missing or empty file only if the settings depend on it. They do not if, for example, a document
+        # overrides the file's field.
         upcoming = self._load(accepted, newest) if lost else in_use
         needed = in_use if isinstance(upcoming, Invalid) else upcoming
         for field in lost:

@@ -136,7 +136,8 @@ def _children(node: Leaf) -> list[Leaf] | None:
     """Return the items or fields of a value, or None if it is a scalar."""
     value = node.value
     if isinstance(value, SecretStr | SecretBytes | Secret):
-        # Call pydantic's own method, which works for all three classes, because a subclass may override it.
+        # Call pydantic's own `get_secret_value`, because a subclass may override that method. The one from `Secret`
+        # works for all three classes.
         content = Secret.get_secret_value(cast("Secret[object]", value))
         return [node._replace(value=content, secrets=_ALL_SECRET, holder=value)]
     if isinstance(value, Enum):

@@ -19,11 +19,14 @@ from recipes.config.secrets.model_secrets import Leaf, leaves_of, placeholder_va
 from recipes.config.secrets.redaction import COPY_CHARS_MIN
 
 REMEMBERED_MAX = 10_000
-"""How many secrets are remembered, because a validator may generate one at each reload. The oldest are dropped."""
+"""The maximum number of remembered secrets. The oldest are dropped.
+
+The limit is needed because a validator may generate a new secret at each reload.
+"""
 
 
 class OwnSecret(NamedTuple):
-    """An own secret, or a value that contains one or an expanded variable, such as a URL with a password.
+    """An own secret, or a value that contains an own secret or an expanded variable, such as a URL with a password.
 
     Attributes:
         path: Its place in a document.
@@ -85,8 +88,8 @@ def own_secrets_in(
             if is_derived or is_expanded:
                 found.append(OwnSecret(leaf.path, text, None, is_expanded or has_input(leaf)))
     places = {one.path for one in found}
-    # These values are later recognized by object identity. That does not work for numbers and single characters,
-    # because Python shares those objects, so leave them out.
+    # The strings that this function returns are later recognized by object identity. Leave out numbers and single
+    # characters, because Python shares those objects.
     texts = (one for one, text in leaves if text not in stored and text[1:] and not isinstance(one.value, int | float))
     return found, [leaf for leaf in texts if leaf.is_in_settings or leaf.path in places]
 

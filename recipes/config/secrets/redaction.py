@@ -103,7 +103,7 @@ class Redactor:
         return write_document(secrets.shown(None if old is None else old.plain), format)
 
     def detached(self, before: str, document: str, format: DocumentFormat | None) -> list[Path]:
-        """Return the fields that were YAML aliases of a secret in ``before``, and are not in ``document``."""
+        """Return the fields that were YAML aliases of a secret in ``before``, but are plain copies in ``document``."""
         # Ignore a parse error. A version that cannot be parsed is never shown, so it cannot reveal a secret.
         with suppress(ValueError):
             if self and format == "yaml" and "*" in before:

@@ -2,13 +2,14 @@
 
 Such a class reads its files whenever it is validated, so a file that is empty or half written would reach the settings
 with the next change of a document. Validation therefore uses the *accepted* contents, which are the last ones found to
-be complete and valid: while the files differ from those, the class is told to read no files, and gets the accepted
-values as input instead. A nested class that cannot take such input is replaced by its instance from the settings in
-use. If a class builds its own source of secret files, that source is replaced with one that supplies the accepted
-values. :mod:`recipes.config.reading.rotation` decides what to accept.
+be complete and valid. While the files differ from the accepted contents, the class is told to read no files, and gets
+the accepted values as input instead. A nested class that cannot take such input is replaced by its instance from the
+settings in use. If a class builds its own source of secret files, that source is replaced with one that supplies the
+accepted values. :mod:`recipes.config.reading.rotation` decides what to accept.
 
 A change is noticed by ``stat``, which follows symbolic links, since Kubernetes replaces a volume's files by changing
-one link. Only then are the class's sources run, which may be slow. Call this module through ``call_user_code``.
+one link. The class's sources may be slow, so they are run only after such a change. Call this module through
+``call_user_code``.
 """
 
 from __future__ import annotations
@@ -92,7 +93,7 @@ class _InUse(NamedTuple):
     contents: Contents
 
     def can_supply(self, place: _Place, plain: Json, contents: Contents) -> bool:
-        """Return whether an instance in use can be reused, as ``plain`` and ``contents`` would give the same."""
+        """Return whether the instance in use equals the one that ``plain`` and ``contents`` would produce."""
         has_input = has_field(plain, place.path) or has_field(self.plain, place.path)
         fields = [field for field in {**contents, **self.contents} if field.kind is place.kind]
         has_same_files = all(contents.get(field) == self.contents.get(field) for field in fields)
@@ -218,7 +219,7 @@ class SecretFiles:
 
 
 def _paths_in(directory: str, *, is_recursive: bool) -> Iterator[str]:
-    """Yield a directory's entries, if it exists. Only classes with custom sources need those of subdirectories."""
+    """Yield the paths in a directory, if it exists. Only a class with custom sources needs ``is_recursive``."""
     for parent, directories, names in os.walk(directory):
         yield from (os.path.join(parent, name) for name in (*directories, *names))
         if not is_recursive:

@@ -150,7 +150,8 @@ def has_strict_values(schema: object) -> bool:
         return False
     if schema.get("strict") is True and schema.get("type") not in ("str", "union"):
         return True
-    # A dict without a "type" is not a schema, but maps field names to schemas. So none of its keys may be skipped.
+    # A dict without a "type" is not a schema, but maps field names to schemas. Skip none of its keys, because a field
+    # can have any name.
     skipped = _NOT_VALIDATING if isinstance(schema.get("type"), str) else ()
     return any(has_strict_values(part) for name, part in schema.items() if name not in skipped)
 
@@ -224,8 +225,8 @@ def _input_of(kind: type, arguments: Mapping[str, object], change: _Change = lis
     try:
         _create(_stopping_subclass(kind), arguments, change)
     except Exception as error:
-        # `_StoppedError` carries the input. Any other error means that a source rejects these arguments, or is broken,
-        # which every validation reports anyway.
+        # `_StoppedError` carries the input. Any other error means that a source rejects these arguments, or that a
+        # source is broken. Every validation reports a broken source anyway.
         return error.args[0] if isinstance(error, _StoppedError) else None
     return None
 

@@ -24,7 +24,10 @@ from recipes.config.documents.syntax import Dumper
 from recipes.config.tools.positions import Node, comments, locate
 
 ROUNDS_MAX = 6
-"""The maximum rounds of editing. Removals and additions take one each, and so does each step in a chain of aliases."""
+"""The maximum number of editing rounds.
+
+Removals take one round and additions another. Each step in a chain of YAML aliases also takes a round.
+"""
 
 LAYOUT_LOST = "this change cannot be made in place, so the document loses its comments and layout"
 
@@ -170,7 +173,8 @@ def _changes(node: Node, old: Json, new: Json) -> _Changes | None:
         return None
     changes = _Changes()
     if isinstance(old, dict) and isinstance(new, dict):
-        # A removed field has no place in the text if a YAML merge key has supplied it, so no local edit is possible.
+        # If a removed field came from a YAML merge key, the field has no position in this mapping's text. The mapping
+        # must then be replaced as a whole.
         if not old.keys() - new.keys() <= node.children.keys():
             return None
         changes.removed = [node.children[name] for name in old if name not in new]

@@ -211,7 +211,7 @@ def _span(event: yaml.Event) -> tuple[int, int]:
 def _yaml_value(events: deque[yaml.Event], text: str) -> Node:
     first = events.popleft()
     start, end = _span(first)
-    # Trim the span, because that of a block scalar includes the line breaks after it.
+    # Trim trailing whitespace, because the span of a block scalar includes the line breaks after the scalar.
     node = Node("value", start, start + len(text[start:end].rstrip()), start)
     if isinstance(first, yaml.ScalarEvent | yaml.CollectionStartEvent):
         node.anchor = first.anchor

@@ -188,6 +188,7 @@ def _join(processes: Sequence[Process], key: str, reports: Sequence[Report]) -> 
         # Match by process alone if a reader ID is missing, as in an older record, or in a rejection without a record.
         same = [one for one in by_process[own.process] if one.reader == own.reader or not (one.reader and own.reader)]
         if same:
-            # Choose the record that was created closest in time. A process creates all of its records at its start,
-            # which distinguishes it from an earlier process with the same PID.
+            # Choose the record that was created closest in time to the process's own record. A process creates all of
+            # its records when it starts, so their creation time tells them from those of an earlier process with the
+            # same PID.
             process.reports[key] = min(same, key=lambda one: abs(one.created - own.created))

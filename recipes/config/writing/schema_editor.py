@@ -150,8 +150,8 @@ class SchemaEditor:
         unknown = dict(root.unknown_fields(plain))
         if not unknown:
             return
-        # A new nested object must be given under its field's main name. Under an alias, it would bypass the check that
-        # its defaults are preserved.
+        # A new nested object must be given under its field's main name. An object given under an alias would bypass the
+        # check that its defaults are preserved.
         unread = {path: meant for path, meant in unknown.items() if _is_new_group(path, plain, stored)}
         unread.update(root.unknown_fields(root.with_main_names(plain)))
         known = dict(root.unknown_fields(root.with_main_names(stored)))

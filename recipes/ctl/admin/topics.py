@@ -91,8 +91,8 @@ def _topic_and_group(invocation: Invocation) -> tuple[str, str]:
 
 def _print_tracebacks(invocation: Invocation, failures: Iterable[Json]) -> None:
     """Print the tracebacks below a table, if they were asked for. JSON always has them."""
-    # Test `given` first, because the current command may not declare --tracebacks. That happens if a topic has the name
-    # of a subcommand, whose flags then apply.
+    # Test `given` first, because the current command may not declare --tracebacks. That happens if a topic has the same
+    # name as a subcommand, because the command line is then parsed with that subcommand's flags.
     is_wanted = "tracebacks" in invocation.flags.given and invocation.flags.on("tracebacks")
     if not is_wanted or invocation.printer().name == "json":
         return

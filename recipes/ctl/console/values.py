@@ -73,7 +73,7 @@ def show(value: bytes, key: bytes = b"") -> FormattedValue:
         if fields:
             return _cut("protobuf", fields)
         return FormattedValue("bytes", hexadecimal(value[:HEX_BYTES_MAX]), len(value) > HEX_BYTES_MAX)
-    # A value with mixed line endings is not editable as text, because a form cannot preserve them.
+    # A value with mixed line endings is not editable as text, because a form cannot preserve a mix of LF and CRLF.
     windows = text.count("\r\n")
     can_edit = windows in (0, text.count("\n")) and windows == text.count("\r")
     kind = _kind_of(text, key) if len(value) <= GUESS_BYTES_MAX else "text"

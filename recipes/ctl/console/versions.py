@@ -23,7 +23,10 @@ VERSIONS = 20
 
 REPLAYED_REVISIONS_MAX = 30_000
 REPLAY_SECONDS_MAX = 3.0
-"""The limits of the replay by a watch. ``etcd grpc-proxy`` reports no progress, so only the timeout ends it there."""
+"""The limits for replaying the history with a watch.
+
+``etcd grpc-proxy`` reports no progress, so behind that proxy only the timeout ends the replay.
+"""
 
 PROBED_REVISIONS = 8
 """The backward search reads this many revisions one by one, before its steps start to grow."""

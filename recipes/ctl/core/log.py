@@ -50,8 +50,8 @@ class BackgroundLog(io.TextIOBase):
     def _write_pending(self) -> None:
         reported = 0
         while (text := self._pending.get()) is not None:
-            # Report the number of dropped lines once the backlog is written. One item may remain in the queue, because
-            # it may be the None that ends this loop.
+            # Report the number of dropped lines once the backlog is written. The backlog counts as written even if one
+            # item remains, because that item may be the None that ends this loop.
             if self._pending.qsize() <= 1 and (count := self._dropped - reported):
                 reported += count
                 text += f"{count} log lines were dropped: the reader of stderr was too slow\n"

@@ -68,6 +68,6 @@ def fork_if_init() -> None:
                     status = os.waitstatus_to_exitcode(ended[1])
                     os._exit(status if status >= 0 else 128 - status)
         # Forward the signal, unless the child sent it or it came from the keyboard. The child is in the same process
-        # group, so it has already received those.
+        # group, so it has already received such signals.
         elif received.si_pid != child and (received.si_code != SI_KERNEL or received.si_signo == signal.SIGHUP):
             os.kill(child, received.si_signo)

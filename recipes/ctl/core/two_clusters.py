@@ -14,8 +14,8 @@ SIDECARS = frozenset(
 )
 """These commands run unattended, so they must start in every environment in which a service can start.
 
-``once run`` is not among them, because it would record the operation as done in the wrong cluster, where it would then
-never run.
+``once run`` is not among them. It could record the operation as done in the wrong cluster, and the operation would then
+never run for that cluster.
 """
 
 READERS = frozenset(

@@ -151,8 +151,9 @@ class Acquisition:
         if not lost.is_set():
             return
         if not session.lost.is_set():
-            # Query the lease, so that the session notices if it has expired. In that case the key was deleted with the
-            # lease, and the error for a lost lease at the end of this method applies.
+            # Query the lease to find out why the key is gone. If the lease is still alive, only the key was lost, so
+            # report that. If the query fails, for example because the lease has expired, fall through to the error for
+            # a lost lease.
             with suppress(ClientError):
                 await session.client.lease_ttl(session)
                 raise CommandError(EXIT_ERROR, str(held.lost_error()))

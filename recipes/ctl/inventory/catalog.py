@@ -75,7 +75,8 @@ class Resource:
             creation order.
         released_at: When a key was last deleted; for a lock, when it was last released.
         consumer_seen_at: When a queue's consumer last gave up a claim or its place in the wait list.
-        finished_revision: The revision at which a job last left a queue, or at least that, or 0 if none was seen.
+        finished_revision: A lower bound on the revision at which a job last left a queue, or 0 if no job was seen to
+            leave.
         backlog: The latest count of its bulk parts.
         is_stale: Whether the backlog may have changed since that count.
         recount_at: The earliest monotonic time of the next count.

@@ -72,8 +72,8 @@ def job_state(
         # The times cannot be computed if the job's time zone has no name, or if this machine does not know that zone.
         return JobState(ACTIVE if worker_lists or name == ITERATORS else NO_WORKER, declaration)
     is_overdue = expected + declaration.late < now
-    # A process that iterates over the job is not listed as a worker, so assume that one is alive unless a run is
-    # overdue.
+    # A process that iterates over the job is not listed as a worker. So assume that such a process is alive, unless a
+    # run is overdue.
     has_live_iterator = name == ITERATORS and not is_overdue
     if worker_lists or has_live_iterator:
         return JobState(ACTIVE, declaration, next_time)

@@ -375,8 +375,8 @@ async def _refused(client: Client, key: str) -> RefusedConfiguration | None:
     current = tuple(one for one in told if one is not None and one.version in (document or fields, staged))
     if not current:
         return None
-    # Ignore keys that are not a valid configuration. Another program wrote them, so the rejections are shown as they
-    # are.
+    # If the keys are not a valid configuration, another program wrote them. Ignore the error then, and show the
+    # rejections as they are stored.
     with suppress(ConfigInvalidError, ValueError):
         # Read the rejections through ConfigReader, which removes any secrets that their reasons quote.
         current = tuple(await if_permitted(ConfigReader(client, key, tree=bool(fields)).refusals(), current))

@@ -105,8 +105,8 @@ def permissions(recipe: str, name: str, *, namespace: str | bytes = "") -> tuple
     granted: dict[tuple[bytes, bytes], Access] = {}
     for access, pattern in RECIPES[recipe]:
         before, after = pattern.split("{}")
-        # Skip a pattern that ends in "@" if the name is a prefix. The "@" cannot follow a prefix, and without it the
-        # range would cover the keys of another recipe, such as a partitioner.
+        # Skip a pattern that ends in "@" if the name is a prefix. The "@" cannot be appended to a prefix, and a range
+        # without the "@" would cover the keys of another recipe, such as a partitioner.
         if is_prefix and after == "@":
             continue
         key = to_bytes(namespace) + to_bytes(before + name + ("" if is_prefix else after))

@@ -131,8 +131,8 @@ class SecretMask:
             for name, text in kept.items():
                 key = f"{owner}/{name}" if name else owner
                 kept[name] = to_text(self.render(to_bytes(key), to_bytes(str(text))))
-        # Hide the rejection's reason, because it may quote a secret, and the rejected document is not available here to
-        # check that.
+        # Hide the rejection's reason, because it may quote a secret. The rejected document is not available here, so
+        # the secrets to remove are unknown.
         if "reason" in record:
             record["reason"] = "(see kvctl config history)"
         return to_bytes(json.dumps(record, indent=2, ensure_ascii=False))

@@ -106,8 +106,8 @@ def overdue_revision(
         kept = written - written // 10
     elif 0 < raft_index < revision:
         # The revision exceeds the Raft index, so the store was restored from a backup, at an unknown revision. The Raft
-        # log began at the restore, so its index is an upper bound on the revisions written since. Assume half of that,
-        # because not every entry writes a revision.
+        # log began at the restore, so the Raft index is an upper bound on the number of revisions written since. Use
+        # half of that bound for `kept`, because not every log entry writes a revision.
         written = raft_index
         kept = written // 2
     else:

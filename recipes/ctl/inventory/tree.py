@@ -164,8 +164,8 @@ async def _read_counted(client: Client, below: bytes, place: bytes, limit: int) 
     """Read a level at one revision with unary requests, deriving folder sizes from the responses' counts."""
     entries: list[Entry] = []
     at_once, revision = 8, 0
-    # If the last entry is a folder whose end is not known yet, this is the number of keys from its start to the end of
-    # the range.
+    # `open_at` is set while the last entry is a folder whose end is not known yet. It is the number of keys from the
+    # folder's first key to the end of the range.
     open_at = None
     end = prefix_end(below)
     while True:

@@ -1,4 +1,4 @@
-"""The checks that every write of a configuration passes: those of ``kvctl config``, and of both console editors."""
+"""The safety checks for writing a configuration, shared by ``kvctl config`` and the console's two editors."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def check_document(store: CommandStore, old: ConfigVersion | None, documen
     try:
         plain = read_document(document.removeprefix(BOM), store.format)
     except ValueError:
-        # Leave this to the caller, because only some writers refuse a document that cannot be parsed.
+        # Do not report the parse error here, because only some callers refuse a document that cannot be parsed.
         check_not_emptied(old, document)
         return
     check_values(store, {(): plain})
@@ -39,7 +39,7 @@ async def check_document(store: CommandStore, old: ConfigVersion | None, documen
 
 
 def check_not_emptied(old: ConfigVersion | None, document: str) -> None:
-    """Refuse what a failed template, a truncated file or a slip in an editor leaves: nothing, or only a header."""
+    """Refuse to replace a document with one that is empty or has only comments, as after a failed template."""
     if old is not None and _is_empty(document) and not _is_empty(old.document):
         raise ConfigInvalidError(
             "not stored: the document is empty, which would reset every field: use --unchecked to store it anyway",
@@ -64,7 +64,7 @@ def check_values(store: CommandStore, values: Mapping[Path, Json]) -> None:
 
 
 async def first_document(store: CommandStore) -> str:
-    """Return the start of a first version: each field that a document must set in order to keep the program's value.
+    """Return a draft of the first version, with each field that must be set to keep the program's value.
 
     A field gets the value that all running processes report, or that the schema has for a feature flag. The other
     fields get :data:`PROGRAM_VALUE`.
@@ -74,7 +74,8 @@ async def first_document(store: CommandStore) -> str:
     related = await store.related()
     schema, inherited = related.own.schema, related.own.inherited
     document: dict[str, Json] = {}
-    # A group's own fields are reported as omitted only after the group has been added.
+    # Repeat until nothing is missing, because `omitted_presets` yields a nested model's fields only once that model is
+    # in the document.
     while not related.dependents:
         omitted = list(omitted_presets(schema, None, merge([inherited or {}, document], schema), inherited))
         if not omitted:

@@ -45,7 +45,10 @@ async def _run_retry_now(store: QueueStore, job_id: str, place: str = "") -> boo
 
 
 async def discard_dead(store: QueueStore, job_id: str = "", *, until: float = math.inf) -> int:
-    """Delete one dead letter or all, except those written after revision ``until``. Return their number."""
+    """Delete one dead letter, or all dead letters if ``job_id`` is empty. Return how many were deleted.
+
+    A dead letter that was written after revision ``until`` is not deleted.
+    """
     if job_id:
         job = await find_job(store, job_id, thorough=True)
         return int(job is not None and job.is_dead and job.item.mod_revision <= until and await job.remove())

@@ -68,7 +68,8 @@ class ProgramOnce:
 
     async def _end_waiting(self, programs: ProgramSupervisor) -> None:
         await programs.stopping.wait()
-        # Once the program has started, it gets the signal. Keep waiting, because its exit must still be recorded.
+        # If the program has started, the stop signal is forwarded to the program. Keep waiting then, because the
+        # program's exit must still be recorded.
         if self._has_begun:
             await asyncio.Event().wait()
         raise StoppedBySignalError(programs.stop_signal)

@@ -2,8 +2,8 @@
 
 A row carries the topic limits that its writer declared, because the relay may be a program that declares none.
 Publishing enforces those limits and records them in the store. But if the row has waited, a later release may have
-raised the limits since, and it is unknown which are the newest. Such a row therefore uses the most generous of three:
-its own limits, the recorded ones, and those that the relay's service declares.
+raised the limits since, and it is unknown which limits are the newest. Such a row therefore uses the most generous of
+three sets of limits: its own limits, the recorded ones, and those that the relay's service declares.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from recipes.service.internals import declared_limits
 Limit = TypeVar("Limit", int, float)
 
 FRESH_MS = 2_000
-"""The limits in a row younger than this are trusted as current. It is longer than the relay's longest poll interval."""
+"""The age up to which the limits in a row are trusted as current.
+
+This age is longer than the relay's longest poll interval.
+"""
 
 
 class CurrentLimits:

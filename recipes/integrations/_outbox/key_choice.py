@@ -2,8 +2,8 @@
 
 All processes have to use the same keys, or they would elect two relays. They normally use the keys for the name without
 the schema. But older releases created keys and roles only for the name as it was spelled. So a process whose name
-includes the schema keeps the keys for that spelling if its role does not cover the common keys, or if only its own keys
-have been used so far.
+includes the schema keeps the keys for that spelling in two cases: its role does not cover the common keys, or only the
+keys for its own spelling have been used so far.
 
 On MariaDB, older keys may also be derived from the connection's database, even if the table is in another one. Those
 keys are kept too if they are the only ones in use. Otherwise the table had several relays, which must now become one.

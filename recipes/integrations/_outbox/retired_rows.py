@@ -5,8 +5,8 @@ A proxy may send the relay's writes to the primary and its reads to a replica, w
 the database, and must then be sent again. Only the primary knows which is the case, and only a write is certain to
 reach it.
 
-While a read is stale, the relay moves nothing at all. A replica applies transactions in order, so once it no longer
-shows the last batch, it shows no earlier one either. A new relay therefore needs to know only that batch.
+While a read is stale, the relay moves nothing at all. A replica applies transactions in order, so a replica that no
+longer shows the last batch shows no earlier batch either. A new relay therefore needs to know only the last batch.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from recipes.integrations._outbox.rows import Row
 from recipes.integrations._outbox.tables import Database, DatabaseError, OutboxTable, Replacement, is_denied
 
 REMEMBERED_ROWS_MAX = 10_000
-"""How many retired rows are remembered. One batch is not enough, as the next read may go to a slower replica."""
+"""How many retired rows are remembered.
+
+Remembering only the last batch is not enough, because the next read may go to a slower replica.
+"""
 
 
 class RetiredRows:

@@ -91,8 +91,8 @@ def _bind_for_insert(session: Session, table: Table) -> Bind:
         with as_in_flush(session):
             return session.get_bind(clause=table.insert())
     except (AttributeError, KeyError):
-        # Ask again as for a plain statement, outside a flush. A real flush always passes a mapper, so a custom get_bind
-        # may fail in a flush without one.
+        # A custom get_bind may fail in the simulated flush, because a real flush always passes a mapper. Call get_bind
+        # again outside a flush, as for a plain statement.
         return session.get_bind(clause=table.insert())
 
 

@@ -149,7 +149,8 @@ class Exchange:
         if self._has_ended:
             return None
         self.has_streamed = True
-        # Blame the caller in advance, in case the callback raises. This is cleared when the callback has returned.
+        # Blame the caller in advance, in case the callback raises. `callers_failure` is cleared once the callback
+        # returns.
         self.callers_failure = Failure.OTHER
         result = callback(part)
         if inspect.isawaitable(result):
@@ -168,7 +169,7 @@ class Exchange:
         self.phase = Phase.CONNECTING
         self._stream = await TCPClient(self).connect(host, port, **options)  # type: ignore[arg-type]
         self.phase = Phase.CONNECTED
-        # The attempt was cancelled while it was connecting.
+        # Close the new connection if the attempt was cancelled while connecting.
         if self._has_ended:
             self._stream.close()
             raise StreamClosedError

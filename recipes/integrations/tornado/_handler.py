@@ -25,7 +25,7 @@ class ServiceHandler(RequestHandler):
     __can_retry = False
 
     def clear(self) -> None:
-        """Reset the response, and add ``Retry-After`` if it applies. ``write_error`` can still override it."""
+        """Reset the response, and add ``Retry-After`` if the client can retry. ``write_error`` can override it."""
         super().clear()
         if self.__can_retry:
             self.set_header("Retry-After", RETRY_AFTER_SECONDS)

@@ -19,13 +19,13 @@ logger = get_logger(__name__)
 
 
 def bind(service: str, address: str, port: int) -> list[socket.socket]:
-    """Return a socket for each address of a host. They refuse connections until :func:`listen` is called."""
+    """Return a bound socket for each address of a host. The sockets refuse connections until :func:`listen`."""
     with _explaining_errors(service, address, port):
         return [_not_listening(listener) for listener in bind_sockets(port, address)]
 
 
 def listen(service: str, sockets: Sequence[socket.socket]) -> None:
-    """Queue connections from now on. This fails if another program has taken the port since it was bound."""
+    """Start listening on the bound sockets. This fails if another program has taken the port in the meantime."""
     for bound in sockets:
         with _explaining_errors(service, *bound.getsockname()[:2]):
             bound.listen()

@@ -90,8 +90,8 @@ class FormerNames:
         return counts[key][1]
 
     def _is_former_name(self, job: str) -> bool:
-        # If the rest of the name has another dot, the job belongs to another service, such as "shop.eu" for the service
-        # "shop".
+        # The job's name must have no further dot after the prefix. For example, "shop.eu.report" belongs to the service
+        # "shop.eu", and not to "shop".
         return job.removeprefix(self._prefix).isidentifier() and job not in self._declared()
 
     async def _ran_beside(self, job: str, other: str) -> bool:

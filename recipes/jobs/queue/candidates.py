@@ -63,8 +63,8 @@ class Candidates:
         self._is_contended = False
         self._won_at = 0  # the revision of this consumer's last claims
         self._losses = 0
-        # Until this time, assume that other consumers compete for the queue. A single scan without their claims proves
-        # nothing, because it does not show claims that are in flight.
+        # Until this time, assume that other consumers compete for the queue. A single scan that finds no claims of
+        # other consumers proves nothing, because a scan does not show claims that are in flight.
         self._shared_until = 0.0
 
     @property

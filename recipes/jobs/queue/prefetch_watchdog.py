@@ -62,8 +62,8 @@ class PrefetchWatchdog:
             self._timer.cancel()
         # Clear the timer before reading the lane, so that a claim that begins from now on schedules a new check.
         self._timer = None
-        # Read the claim before the prefetched items. Another thread moves the claim's result there, so the opposite
-        # order could miss both.
+        # Read the claim before the prefetched items. Another thread moves the claimed items to `prefetched`, so reading
+        # in the opposite order could miss both the claim and its items.
         is_claiming = self._lane.claim is not None
         head = next(iter(self._lane.prefetched.copy()), None)
         if head is None and not is_claiming:

@@ -132,8 +132,8 @@ class QueueScanner:
             self._bookmark = _advanced(bookmark, list(keys), claims)
             self._claims_listed = len(claimed)
             self._horizon = self._reach(ready) if horizon or ready.count > LONG_BACKLOG else ""
-            # Estimate the size of the backlog. Delayed items are included only if all those that the scan listed are
-            # due.
+            # Estimate the size of the backlog. Count the delayed items only if every delayed item that the scan listed
+            # is due.
             items = ready.count + (delayed.count if due_seconds is None else 0) + (LONG_BACKLOG if horizon else 0)
             unlisted = max(0, items - len(claimed) - len(free)) if more else 0
             return QueueScan(free, more, due_seconds, result.revision, now(), unlisted, max(claims.values(), default=0))

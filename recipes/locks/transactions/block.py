@@ -47,7 +47,7 @@ Code that catches them, such as ``get_or_create()``, creates the row, so it does
 """
 
 _queried_under: ContextVar[tuple[Block, ...]] = ContextVar("recipes_queried_under", default=())
-"""The blocks under which the current thread's call has sent a statement before the block's holder was cancelled."""
+"""The blocks in which the current thread's call has sent a statement, before their holders were cancelled."""
 
 _pooled: dict[Block, PooledCaller] = {}
 """The blocks on AnyIO's threads, listed here because a FastAPI dependency's context does not reach the endpoint."""
@@ -165,7 +165,7 @@ class Block(EnclosingBlock):
         return _NO_ROW.isdisjoint(kind.__name__ for kind in type(error).__mro__)
 
     def cancel_holder(self) -> None:
-        """Make the lock notice its loss now, if this is the holder's loop, without waiting for its timer."""
+        """Make the lock check for its loss now, instead of at its timer. This works only on the holder's loop."""
         self._held.lost.is_set()
 
     def refusal(self) -> SessionLostError:

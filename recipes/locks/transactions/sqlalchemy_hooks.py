@@ -102,7 +102,7 @@ class _Observer:
             self._earlier_changes |= _unflushed(use.sessions, tables)
 
     def _without_earlier_changes(self, use: _Use, tables: set[str]) -> set[str]:
-        """Leave out the tables for which a flush only sends changes that were made before the block read them."""
+        """Leave out each table whose pending changes were all made before the block read that table."""
         if not self._earlier_changes:
             return tables
         flushing = _unflushed(use.sessions, tables)
@@ -113,8 +113,8 @@ class _Observer:
         return {change.table for change, value in changes.items() if earlier.get(change, ...) is not value}
 
     def end_session_transaction(self, session: Any) -> None:
-        # A session is unknown if its transaction began before the listeners were added. It may then have used any
-        # connection.
+        # A session is unknown if its transaction began before the listeners were added. An unknown session may have
+        # used any connection.
         is_known = session in self._latest_uses
         for use in list(self.uses.values()):
             if session in use.sessions or not (is_known or use.sessions or _is_bound_to_engine(session)):

@@ -155,11 +155,13 @@ after_fork_in_child(local_waiters.clear)
 
 
 class Transaction:
-    """The locks of a connection's open transaction. If it has holders at its end, the next transaction reuses it.
+    """The locks of a connection's open transaction.
+
+    If there are still holders when the transaction ends, the connection's next transaction reuses this object.
 
     Attributes:
         holders: The acquisitions that have begun in the transaction, and are waiting or in their blocks.
-        blocks: Those of them that are in their blocks.
+        blocks: The holders that are in their blocks.
         shared_leases: The leases for its further acquisitions, by client and TTL.
         pid: The process to which it belongs.
     """
@@ -171,7 +173,7 @@ class Transaction:
         self.pid = os.getpid()
         self._kept: dict[KeptKeys, None] = {}
         self._oldest_keys: dict[LockId, KeptKey] = {}
-        """For each lock, the oldest kept key that blocks it: one of its own, or that of a nested lock."""
+        """For each lock, the oldest kept key that blocks it. The key belongs to that lock or to a nested one."""
         self._failure = ""
         self._is_ending = False
         self._watcher: asyncio.TimerHandle | asyncio.Task[None] | None = None
@@ -250,8 +252,8 @@ class Transaction:
         self._oldest_keys.clear()
         self.shared_leases.clear()
         active.discard(self)
-        # Shield the releases only if there are several batches. Each release is a task of its own, so a cancellation
-        # can only keep a later batch from starting.
+        # Shield the releases only if there are several batches. Each release runs in its own task, so a cancellation
+        # does not interrupt a batch that has started. It can only prevent the later batches.
         dropping = self._drop(kept)
         await (asyncio.shield(start_detached(dropping)) if len(kept) > CONCURRENT_KEYS_MAX else dropping)
 
@@ -280,9 +282,10 @@ class Transaction:
             await asyncio.sleep(_poll_seconds())
 
     def _refuse(self, waiter: KeyValue, key: KeptKey) -> bool:
-        """Make a waiter of this process raise an error. Return False if the waiter is not such an acquisition.
+        """Make a waiter of this process raise an error. Return False if the waiter is not in ``local_waiters``.
 
-        Giving it the lock instead could deadlock: its write would wait for this transaction, which may wait for it.
+        Giving the lock to the waiter instead could deadlock. The waiter's write would wait for this transaction, and
+        this transaction may be waiting for the waiter.
         """
         for holder in local_waiters:
             if any(contender.key == waiter.raw_key for contender in holder.contenders):
@@ -323,7 +326,7 @@ class Transaction:
         return blocked
 
     async def _leased_keys(self, locks: Iterable[LockId]) -> list[tuple[object, KeyValue]]:
-        """Read the leased keys under some locks, each with its store. If denied, read the nested locks instead."""
+        """Return the leased keys under some locks, with their stores. If a read is denied, read the nested locks."""
         found: list[tuple[object, KeyValue]] = []
         for lock in locks:
             if (key := self._oldest_keys.get(lock)) is None:

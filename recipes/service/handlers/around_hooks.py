@@ -102,8 +102,8 @@ class AroundHooks:
         self._client = client
         self._service = service
         self._hooks: list[_Hook] = []
-        # This is the label of some plain (non-async) handler, if there is one. The error that rejects an async hook
-        # names it as the reason.
+        # This is the label of one plain (non-async) handler, if there is any. An async hook is then rejected, and the
+        # error message names this handler.
         self._plain_handler = ""
 
     def add(self, function: Callable[..., Any], *, allow_async: bool) -> None:

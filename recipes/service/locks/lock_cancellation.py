@@ -44,7 +44,7 @@ async def run_shielded(function: Callable[[], Awaitable[object]], held: Held, se
             with HandlerScope(service, asyncio.current_task()) if is_handler else nullcontext():
                 return await function()
         except SystemExit as error:
-            # Save the exception for the caller. If the task raised it, the event loop would stop before the caller
+            # Save the SystemExit for the caller. If the task raised it, the event loop would stop before the caller
             # could handle it.
             system_exit = error
             return None

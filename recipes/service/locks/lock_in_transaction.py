@@ -32,7 +32,7 @@ ANSWER_SECONDS_MAX = 1.0
 """How long to wait for the calling thread to report its transactions. It may be blocked, waiting for this block."""
 
 _answers: WeakKeyDictionary[Executor, Future[Caller | None]] = WeakKeyDictionary()
-"""The transactions of the thread behind each ``async_to_sync`` call. They stay open until that call returns."""
+"""The transactions of the thread that made each ``async_to_sync`` call. They stay open until that call returns."""
 
 _enclosing: ContextVar[tuple[object, ...]] = ContextVar("recipes_locks_in_transactions", default=())
 
@@ -133,8 +133,8 @@ class _BackgroundLock:
 class _LockWithoutAnswer:
     """Holds a lock if the calling thread was too busy to report whether it is in a transaction.
 
-    If it later reports one, the block's writes are refused. The thread runs its calls in order, so the report comes
-    before any query of the block.
+    If the thread later reports a transaction, the block's writes are refused. The thread runs its calls in order, so
+    the report comes before any query of the block.
     """
 
     def __init__(self, lock: Acquirable[Any], label: str, answer: Future[Caller | None]) -> None:

@@ -51,8 +51,8 @@ class StartingWorker:
 
 def exit_worker() -> NoReturn:
     """Exit this worker process from within a blocking start of the service."""
-    # Inside a lifespan, the server would catch SystemExit and exit as after a failed start. So also raise it from the
-    # event loop, which ends the loop first.
+    # Inside a lifespan, the server would catch SystemExit and exit as after a failed start. So also raise SystemExit
+    # from an event loop callback, which stops the loop before the server can react.
     if (loop := asyncio._get_running_loop()) is not None:
         loop.call_soon(sys.exit)
     sys.exit()

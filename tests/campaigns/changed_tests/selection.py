@@ -1,4 +1,4 @@
-"""Chooses the tests for a change, and notes where the index cannot answer."""
+"""Chooses the tests for a change, and notes the parts of the change that the index does not cover."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def _look_up(root: Path, differences: Differences, files: list[str]) -> Selectio
 
     @cache
     def masks(layout: str) -> tuple[int, int]:
-        """Return the marks of the probes that the change affects, and of those that neither version has."""
+        """Return two masks: the probes that the change affects, and the probes that neither version has."""
         return int.from_bytes(bytes(map(differences.affects, names_of(layout)))), outdated_marks(layout, known)
 
     selection = Selection()

@@ -94,8 +94,8 @@ class ClusterBudget:
         smallest = min(self._voters_disks().values(), default=inf)
         self.is_disk_exhausted = self.is_exhausted(smallest)
         above_data = self.stored_bytes / limits.SPACE_GROWTH_SHARE + limits.DISK_RESERVE_BYTES_MIN
-        # When the free disk space shrinks, lower the limit, but not below just above the stored data. That floor must
-        # never raise the limit, or writes into the reserve would keep pushing it up.
+        # When the free disk space shrinks, lower the limit, but only down to a floor just above the size of the stored
+        # data. The floor must never raise the limit, or writes into the reserve would keep pushing the limit up.
         self.disk_bytes = max(smallest, min(self.disk_bytes, above_data))
 
     @property

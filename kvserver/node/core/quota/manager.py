@@ -167,8 +167,8 @@ class SpaceManager:
         self._undo_window.observe(self.usage().total)
         has_fallen = self.budgets.disk_bytes < disk_bytes * (1 - limits.DISK_REPUBLISH_SHARE)
         if has_fallen and self._machine.store.size_bytes > self.budgets.disk_bytes:
-            # The disk limit has fallen below the store's size. Let compaction remove the history that is normally kept
-            # so that changes can be undone, or the disk would have no room for a snapshot.
+            # The disk limit has fallen below the store's size. Some history is normally kept so that changes can be
+            # undone. Let compaction remove that history too, or the disk would have no room for a snapshot.
             self._undo_window.close()
 
     # -- proposals ------------------------------------------------------------------------------------------------
@@ -249,7 +249,7 @@ class SpaceManager:
         disk_limits_cluster = self.is_auto and is_disk_smaller and not self._is_learner
         if is_mixed and disk_limits_cluster:
             # Data format 4 cannot store a disk limit, so this member publishes the limit as its quota. A learner does
-            # not, because members of that format apply a learner's quota to the whole cluster.
+            # not do that, because members that use format 4 would apply the learner's quota to the whole cluster.
             if published is not None and not _differs(published.quota_bytes, disk_bytes):
                 disk_bytes = published.quota_bytes
             budget = budget._replace(quota_bytes=disk_bytes)

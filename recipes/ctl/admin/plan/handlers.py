@@ -96,7 +96,7 @@ def compare_handlers(plan: Plan, declarations: Iterable[Declaration], deployed: 
     removed = sorted(deployed.keys() - declared.keys())
     if all(one.kind == "broadcast" for one in declared):
         # This release has no workers, and such releases store no list of handlers. The stored list may therefore be
-        # several releases old, so only mention its handlers.
+        # several releases old. So mention the removed handlers in a note, and do not report them as findings.
         if removed:
             plan.skip(
                 _PREVIOUS, f"this release needs no worker, but the last workers ran {', '.join(map(str, removed))}"

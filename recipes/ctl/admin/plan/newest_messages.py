@@ -35,8 +35,9 @@ async def check_newest(
     subject = str(HandlerId.of(described))
     before = [one.get("models") for one in deployed.get(HandlerId.of(described), ())]
     may_be_changed = described.get("models") not in before
-    # The models can be compared only if the deployed one is known. Records of older releases name no model. Also, only
-    # workers record a broadcast subscription, so one that has no record may still be deployed.
+    # The models can be compared only if the deployed model is known. It is unknown if the record comes from an older
+    # release, which names no model. It is also unknown for a broadcast subscription without a record: only workers
+    # record such a subscription, so it may be deployed anyway.
     is_comparable = bool(deployed) and None not in before if isinstance(subscription, Subscription) else any(before)
     is_changed = is_comparable and may_be_changed
 

@@ -120,8 +120,9 @@ def _has_role_of_service(
     held = _as_messages(granted)
     if not any(_covers(held, permission) for permission in reporting):
         return False
-    # A pipeline that drains instances may write those records too, through the `service` recipe or a wider prefix. So
-    # also require that the user or a role is named after the service, or has another grant that `grant-service` makes.
+    # A pipeline that drains instances may write the problem records too, through the `service` recipe or a wider
+    # prefix. So require one more sign: either the user or one of its roles is named after the service, or the user has
+    # a grant that `grant-service` makes and that such a pipeline does not need.
     managing = writes_for(RecipeUse("service", name) for name in names)
     distinctive = (reporting | writes_for(uses)) - managing
     return not distinctive.isdisjoint(granted) or not {user.name, *user.roles}.isdisjoint(names)

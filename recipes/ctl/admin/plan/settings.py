@@ -64,8 +64,8 @@ class SettingsCheck:
         return any([await if_permitted(read_workers(self._client, name), []) for name in self._names])
 
     async def _check_keys(self) -> None:
-        # Warn about a key that only the previous release reads, but only if one of the declared configurations has
-        # changed its keys. If none has, the key may belong to a module that the plan did not import.
+        # Warn about a key that only the previous release reads, but only if a declared configuration has changed its
+        # keys. If no configuration has changed its keys, the key may belong to a module that the plan did not import.
         has_other_keys = not all(map(self._runs_with_same_keys, self._configs))
         declared_keys = {key for key, _ in self._declared}
         uncertain = []

@@ -47,8 +47,8 @@ async def check_stranded(
     others = [one for one in workers or () if one.service not in names]
     moved = {HandlerId(one.kind, one.name, one.group or "") for worker in others for one in worker.handlers}
     for handler in sorted(undeclared - moved):
-        # `is_deployed` says whether the current consumers will stop with the deploy. The consumers of a handler that is
-        # not deployed belong to another program, and keep running.
+        # The argument `is_deployed` says whether the deploy will stop the handler's current consumers. If the handler
+        # is not deployed, its consumers belong to another program, and keep running.
         with plan.checking(f"the work that waits for {handler}"):
             if handler.kind == "task":
                 await _check_task(

@@ -102,7 +102,7 @@ async def show(ctx: RequestContext) -> Page:
 
 
 async def _history(store: ConfigStore, rows: int) -> list[ConfigVersion]:
-    """Return the newest ``rows`` history entries, and older ones back to the version that was active before those."""
+    """Return the newest ``rows`` history entries, and enough older entries to include the previous active version."""
     limit = rows + 1
     while len(history := await store.history(limit=limit)) == limit and not any(one.in_force for one in history[rows:]):
         limit += VERSIONS

@@ -17,7 +17,7 @@ EVERY_SECONDS = 0.75
 """The refresh interval. It can be short because the data is in memory."""
 
 PATIENCE_SECONDS = 0.25
-"""How long the page waits for the read of the applications' keys once the cluster may have lost its leader."""
+"""How long the page still waits for the applications' keys after the cluster may have lost its leader."""
 
 ALERTS_MAX = 50
 """The maximum number of alerts shown, most severe first."""
@@ -27,8 +27,8 @@ async def show(ctx: RequestContext) -> Page:
     """Show alerts, a summary of the recipes in use, the members and ten minutes of charts."""
     reading = asyncio.create_task(_read(ctx, with_keys=ctx.monitor.leader is not None))
     await first_of(reading, _lose_patience(ctx))
-    # A read that started just before an outage would block until its deadline. If it was cancelled for that reason,
-    # build the page without reading keys.
+    # A read that started just before an outage would block until its deadline, so `first_of` cancels it when
+    # `_lose_patience` returns. In that case, build the page without reading keys.
     return await _read(ctx, with_keys=False) if reading.cancelled() else reading.result()
 
 

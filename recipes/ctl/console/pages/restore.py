@@ -34,7 +34,10 @@ async def change(ctx: RequestContext) -> Page | Done:
 
 
 async def _plan(ctx: RequestContext) -> tuple[RestoreStep | None, int]:
-    """Return the restore step (None if the key already has the old value), and the revision of the old value's read."""
+    """Return the restore step, and the revision at which the old value was read.
+
+    The step is None if the key already has the old value.
+    """
     key, wanted = ctx.query.raw("key"), ctx.query.number("revision")
     if not key or not wanted:
         raise RequestError("Choose a version in the history of a key.")

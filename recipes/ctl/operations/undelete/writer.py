@@ -36,9 +36,9 @@ class UndoWriter:
 
     def __init__(self, client: Client, plan: Sequence[RestoreStep]) -> None:
         self._client = client
-        # Restore the deleted keys first, and overwrite existing keys last. Overwrites count as changes that can be
-        # undone, so after an early interruption, the next `undelete` still finds the original change and not this
-        # restore.
+        # Restore the deleted keys first, and overwrite existing keys last. An overwrite is itself a change that
+        # `undelete` can undo. If this run is interrupted before its overwrites, the next `undelete` still finds the
+        # original change, and not this restore.
         self._steps = sorted(
             (step for step in plan if step.action.is_written),
             key=lambda step: (step.current is not None, step.old.mod_revision),

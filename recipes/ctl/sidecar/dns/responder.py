@@ -114,8 +114,8 @@ class DnsResponder:
         size = _TCP_BYTES if is_tcp else min(max(query.payload, _PLAIN_UDP_BYTES), UDP_BYTES_MAX)
         wire = response.to_wire(max_size=size, prefer_truncation=True)
         asked = query.question[0].name
-        # Cache nothing before the zone is loaded, or if the name in the cache key is not the real name. That happens if
-        # a label contains a zero byte, or if the name uses a compression pointer.
+        # Do not cache the response before the zone is loaded, or if the name in the cache key differs from the query's
+        # name. The names differ if a label contains a zero byte, or if the query uses a compression pointer.
         if not self._is_loaded or asked.to_wire() != name:
             return wire
         cached = _CachedResponse(wire, name_end, response.answer)

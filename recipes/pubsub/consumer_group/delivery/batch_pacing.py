@@ -60,7 +60,7 @@ class BatchPacing:
         self._random = Random()
         # For each full batch of the current size, this has the fraction of the timeout that its call took.
         self._shares: list[float] = []
-        # This is the measurement for the previous, smaller size. It is None if a batch has timed out since.
+        # This is the measurement for the previous, smaller batch size. A timeout of a batch resets it to None.
         self._smaller: _Sample | None = None
 
     # The methods below record the outcomes of calls.

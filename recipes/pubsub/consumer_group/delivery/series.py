@@ -89,8 +89,9 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         self._timer.cancel()
         self._shard.partition.lost.remove_callback(self.cut)
         self._shard.take_back(self._place)
-        # A done callback notices a task that is cancelled before it begins, or interrupted by Ctrl-C. The tasks after
-        # the first get theirs only now, because most of them succeed before the cut.
+        # The done callback detects a task that is cancelled before it begins, or interrupted by Ctrl-C. Only the first
+        # task gets the callback when it starts. A later task gets it here, because most tasks succeed before the cut
+        # and never need it.
         if self._place and not self._is_plain and self._task is not None:
             self._task.add_done_callback(self._task_ended)
         if self._handler.timeout is not None:
