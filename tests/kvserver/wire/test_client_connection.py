@@ -370,6 +370,14 @@ def test_client_sends_a_large_request_only_as_flow_control_windows_allow() -> No
     assert call.result == b"ok"
 
 
+def test_small_request_does_not_exceed_the_connection_window_by_a_single_byte() -> None:
+    client = Client()
+    # Each request takes 1,024 bytes, so 64 of them take one byte more than the initial window.
+    for _ in range(64):
+        client.unary(bytes(1019))
+    assert sum(len(item.payload) for item in of(client.out(), DATA)) == 65_535
+
+
 def test_grpc_client_stops_sending_a_request_body_when_the_server_responds_early() -> None:
     client = Client(greeting=settings((4, 100)))
     call = client.unary(bytes(1000))
