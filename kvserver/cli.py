@@ -279,9 +279,9 @@ def raise_descriptor_limit() -> None:
     if soft == resource.RLIM_INFINITY:
         soft = sys.maxsize
     wanted = limits.DESCRIPTORS_IF_UNLIMITED if hard == resource.RLIM_INFINITY else hard
-    # macOS has a maximum number of descriptors that getrlimit does not reveal. Some versions reject a limit above that
-    # maximum. Other versions accept the limit but still enforce the maximum. Clients could then use up the descriptors
-    # that are reserved for the log.
+    # On macOS, cap the limit at the kernel's per-process maximum, which getrlimit does not reveal. Some macOS versions
+    # reject a higher limit. Other versions accept it but still enforce the maximum, so clients could use up the
+    # descriptors that are reserved for the log.
     if sys.platform == "darwin" and (enforced := _macos_descriptors_max()):
         wanted = min(wanted, enforced)
         if soft > wanted:

@@ -60,7 +60,8 @@ def _range_call(node: NodeService) -> UnaryHandler:
     Such a request is the tag of ``key``, a length and the key. Hot: called once per client read (benchmark ``range``).
     """
     general = read_call(node, "Range", RangeRequest.FromString, check_range, node.range)
-    # This handler skips validation. It gets only requests for a single key without options, which are always valid.
+    # `plain` serves a single-key request that the fast path could not answer. It skips validation, because a request
+    # for one key without options is always valid.
     plain = read_call(node, "Range", RangeRequest.FromString, unchecked, node.range)
     get = node.get
     get_as_user = node.get_as_user

@@ -106,9 +106,9 @@ class LoginThrottle:
         try:
             is_right = await attempt.verify()
         except Exception as error:
-            # Count an error, such as an overloaded bcrypt pool, as a failed login. A cached correct password is
-            # accepted without bcrypt, so the error reveals that a guess was wrong. If errors were not counted, a client
-            # could guess without being throttled.
+            # Pass the error to the caller, and return False so that it counts as a failed login. An error such as an
+            # overloaded bcrypt pool reveals that a guess was wrong, because a cached correct password needs no bcrypt.
+            # If errors were not counted, a client could guess without being throttled.
             if not attempt.result.done():
                 attempt.result.set_exception(error)
             return False

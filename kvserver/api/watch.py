@@ -72,8 +72,8 @@ class SharedEvents:
         self.header = header
         self.size = len(header) + sum(map(len, events))
         self.joined = b"".join(events) if self.size <= limits.RESPONSE_PART_BYTES else b""
-        # A small batch is joined into one buffer. A large batch stays a list of buffers, to avoid a copy. For a very
-        # large batch, the store has already joined the events.
+        # Send a small batch as one joined buffer. Send a large batch as the original list of buffers, to avoid a copy.
+        # (The buffers of a very large batch already hold several events each, because the store has joined them.)
         self.parts = [self.joined] if self.joined else events
 
 
@@ -251,8 +251,9 @@ class WatchCall(StreamCall):
             return False
         if size <= RESPONSE_SMALL_BYTES or budget.has_room(size):
             return True
-        # Pass `_release_room`, so that the budget can evict this reservation. Normally the next delivery releases the
-        # reservation, but no delivery follows if the watchers are cancelled during the wait.
+        # The budget has no room, so queue a reservation. The next delivery normally releases the reservation, but no
+        # delivery follows if the watchers are cancelled during the wait. For that case, pass `_release_room`, which
+        # lets the budget evict the reservation.
         self._room = Charge(budget, self._release_room)
         # Reserve enough for a full-size response, because more events may arrive during the wait.
         self._room.wait(max(size, limits.WATCH_RESPONSE_BYTES_MAX), self._admitted)

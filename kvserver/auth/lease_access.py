@@ -49,8 +49,8 @@ def check_lease(store: AuthStore, who: Identity | None, lease: Lease, *, write: 
     # A client that repeats a denied request fails here, without another scan of the keys.
     if access.denied_key is not None and access.denied_key in lease.keys:
         store.check_range(who, access.denied_key, b"", write=write)
-    # Always check at least one key, because that check also rejects a caller whose identity has an outdated auth
-    # revision.
+    # Check only the keys that were attached since this user last passed the check. Always check at least one key,
+    # because checking a key also rejects a caller whose identity has an outdated auth revision.
     unchecked_count = max(1, lease.attachments - access.passed.get((who.user, write), 0))
     denied_key = _first_denied(store, who, lease.newest_keys(unchecked_count), write)
     if denied_key is not None:

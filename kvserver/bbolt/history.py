@@ -124,8 +124,9 @@ class KeyBucket:
             yield self._run(mains, subs, records, filled)
 
     def _run(self, mains: list[int], subs: list[int], records: list[bytes], record_bytes: int) -> Run:
-        # The size is an upper bound. Each record has at least two bytes of framing that the leaf omits, and a
-        # tombstone's record also has a revision that the leaf omits.
+        # Estimate an upper bound on the leaf's size. Subtract 2 bytes per record, because the leaf omits each record's
+        # framing, which takes at least that much. The leaf also omits the revision in a tombstone's record, so the real
+        # size may be smaller.
         size = PAGE_HEADER.size + record_bytes + len(records) * (LEAF_ELEMENT.size + PUT_KEY_BYTES - 2)
         return Run(mains, subs if any(subs) else None, records, size, self._bumped_revisions)
 

@@ -30,7 +30,7 @@ def validate(config: Options) -> None:
             continue
         value, name = getattr(config, spec.name), spec.name.replace("_", "-")
         expected = str if isinstance(spec.default, str) else type(spec.default)
-        # A default of None marks a boolean flag whose real default depends on other flags.
+        # If the default is None, expect a bool. None marks a boolean flag whose real default depends on other flags.
         if spec.default is None:
             expected = bool
         if type(value) not in (expected, type(spec.default)) and not (expected is float and type(value) is int):

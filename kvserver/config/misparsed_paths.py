@@ -37,8 +37,9 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
             continue
         others = [formerly[name]] if name in formerly else []
         quoted = [f"{quote}{text}{quote}" for quote in _QUOTES]
-        # Test the quoted variants first, so that the intended path is rarely accessed. It may be on a backup volume,
-        # where an access can hang.
+        # Consider the quoted variants only if one of them is in use and the intended path is not. Test the variants
+        # first, so that the intended path is rarely accessed. That path may be on a backup volume, where an access can
+        # hang.
         if any(_in_use(given, name, other) for other in quoted) and not _in_use(given, name, text):
             others += quoted
         if used := next((other for other in others if _in_use(given, name, other)), None):

@@ -246,8 +246,9 @@ class _GuardedFile:
     def _check_after_sync(self) -> None:
         last = self._last
         if not self._has(self._previous):
-            # Another process has overwritten the file with a copy between the last check and this write. Zero the frame
-            # that was just written, because a frame beyond the copy's end would make the copy look corrupt.
+            # The previous write is no longer in the file, so another process has overwritten the file with a copy since
+            # the last check. If the newest frame landed in that copy, zero the frame. It lies beyond the copy's end,
+            # and would make the copy look corrupt.
             if last is not None and self._has(last):
                 write_all(self._file, bytes(last.end - last.start), last.start)
                 self._file.fdatasync()

@@ -125,8 +125,8 @@ class EmbeddedServer:
                 used_at = time.monotonic()
                 continue
             with lock:
-                # Each client process touches the lock file, so a client that comes and goes between two polls is
-                # noticed too.
+                # Treat a change in the lock file's modification time as use of the server. Each client process touches
+                # the file, so this detects a client that came and went between two polls.
                 arrival = os.fstat(lock.fileno()).st_mtime_ns
                 if arrival != last_arrival:
                     last_arrival = arrival
@@ -174,8 +174,9 @@ def _wait_for_directory(files: EmbeddedFiles) -> ExitStack:
     while (lock := try_lock_directory(files.data_dir)) is None and time.monotonic() < give_up_at:
         time.sleep(_PREDECESSOR_POLL_SECONDS)
     if os.path.isdir(files.member) and (member := try_lock_directory(files.member)) is not None:
-        # The directory's lock was free, so no regular kvserver is running there. Some other process may still be
-        # writing, for example to copy a store into place, so wait until it has finished.
+        # The member directory's lock was free, so no regular kvserver is running there. Release the lock again. Another
+        # process may still be writing to the directory, for example to copy a store into place, so wait until the files
+        # stop changing.
         member.close()
         wait_until_quiet(files.member)
     return lock or ExitStack()

@@ -193,8 +193,8 @@ class CompactionJob:
         revisions = members(history)
         last = places.get(key)
         if last is None:
-            # This is the first visit to the key. Its history starts either with this version or with the one before, so
-            # `place` becomes 0 or 1.
+            # This is the first visit to the key. Choose `last` so that `place` below becomes 0 if the key's history
+            # starts with this version. Otherwise the history starts with the previous version, and `place` becomes 1.
             last = -2 if revisions[0] == main else 0
         place = (last >> 1) + 1
         if place > 0:

@@ -91,7 +91,8 @@ def _range_size_slices(store: Store, key: bytes, range_end: bytes, options: Rang
     try:
         result = yield from store.range_slices(key, range_end, options)
     except KvError:
-        # An invalid range is not an error here, because it may be on the branch that the txn does not take.
+        # Count a range that fails as 0 bytes, and do not raise. The range may be on the branch that the txn does not
+        # take.
         return 0
     records = result.kvs
     size = len(records) * RESPONSE_KEY_BYTES

@@ -146,8 +146,8 @@ class Txn:
 
         Joining a wait queue reads and compares the whole queue, which costs many times more than the put.
         """
-        # Reads may be dropped only from a plain txn. In any other txn, a read can fail, and that would make the whole
-        # txn fail.
+        # `is_plain` guarantees that none of the txn's reads can fail. A read that can fail must not be dropped, because
+        # its failure would make the whole txn fail.
         assert self.summary.is_plain
         self.summary.ranges = self._keep_writes()
         self.has_ranges = bool(self.summary.ranges)

@@ -355,8 +355,8 @@ def touched_keys(store: Store, txn: Txn, limit: int) -> int:
     keys = 0
     for request in txn.summary.ranges:
         size = store.estimate(request.key, request.range_end)
-        # Unpacking a range's options costs more than the estimate does. So skip the options for an empty range at the
-        # current revision, where they could only lower the estimate.
+        # Refine a read's estimate with its options. Skip that step if the range is empty and is read at the current
+        # revision: the options cannot raise an estimate of 0, and unpacking them costs more than the estimate itself.
         if type(request) is RangeRequest and (size or request.revision):
             size = store.estimate(request.key, request.range_end, options_of(request))
         keys += size

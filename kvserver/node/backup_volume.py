@@ -61,8 +61,8 @@ class BackupVolume:
             async with asyncio.timeout(seconds):
                 return await asyncio.wrap_future(outcome)
         except TimeoutError:
-            # If the call has finished, it either raised this TimeoutError itself or returned just as the timeout
-            # expired.
+            # If the call has finished, the volume is not hung, so pass on the call's own outcome. The call either
+            # raised this TimeoutError itself, or returned just as the timeout expired.
             if outcome.done():
                 return outcome.result()
             raise NotRespondingError from None

@@ -142,9 +142,9 @@ class Leases:
         raft = self._engine.raft
         machine = self._engine.machine
         if not raft.is_leader or machine.applied_term != raft.term:
-            # Assume the worst unless this member is the leader and has applied all entries of earlier leaders. Those
-            # entries may contain lease checkpoints, and this member tracks only the checkpoints that it proposed
-            # itself.
+            # Return True unless this member is the leader and has applied all entries of earlier leaders. Such entries
+            # may contain lease checkpoints that the checks below would miss, because this member tracks only the
+            # checkpoints that it proposed itself.
             return True
         applied = machine.applied_index
         committed = raft.commit_index

@@ -361,8 +361,9 @@ class Network:
                 f"two members run with the ID {member_id:x}: the data directory was cloned, and the one at "
                 f"{self._outgoing[member_id].url} remains the member",
             )
-        # Check for a rolled-back disk only after ruling out a clone. A cloned caller may report acknowledgements that
-        # came from a clone of this member.
+        # Check the caller's acknowledged entries for a rollback of this member's disk. This must come after the clone
+        # check: a cloned caller may report acknowledgements from a clone of this member, which would look like a
+        # rollback.
         self._receiver.check_acknowledged(member_id, caller.acknowledged)
 
     def _accept(self, caller: Caller, stream: IOStream) -> None:

@@ -198,8 +198,8 @@ def needs_renewal(certificate: Path, authority: Path, hosts: Sequence[str], now:
     if found is None:
         return True
     issuer = x509.load_pem_x509_certificate(authority.read_bytes())
-    # The certificate is not valid yet, because the signer's clock was ahead. Renew it only if the CA is already valid,
-    # because a new certificate would be useless otherwise.
+    # If the certificate is not valid yet, the signer's clock was ahead. Renew such a certificate only if the CA is
+    # already valid, because a new certificate would be useless otherwise.
     if now < found.not_valid_before_utc:
         return issuer.not_valid_before_utc <= now
     return _renewal_of(found) <= now and found.not_valid_after_utc < issuer.not_valid_after_utc

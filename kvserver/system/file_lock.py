@@ -75,13 +75,14 @@ def try_lock_temporary(path: str) -> ExitStack | None:
             return ExitStack()
         if file is None:
             return None
-        # Windows can delete a file only if no process has it open, so there the file is closed before it is deleted.
+        # `held` runs its callbacks in reverse order. On Windows, the order below closes the file before deleting it,
+        # because Windows cannot delete an open file.
         if sys.platform == "win32":
             held.callback(_delete, path)
             held.enter_context(file)
         else:
             held.enter_context(file)
-            # If the previous holder has deleted the file since it was opened here, the lock is on a deleted file and
+            # Give up if the previous holder has deleted the file since this process opened it. A lock on a deleted file
             # excludes no other process.
             if not is_at(file.fileno(), path):
                 return None

@@ -90,7 +90,8 @@ def has_few_values(codec: Codec, message: bytes) -> bool:
     if len(message) > limits.JSON_WHOLE_BYTES_MAX:
         return False
     left = limits.JSON_WHOLE_FIELDS_MAX
-    # Fields up to this size need no inspection, because together they fill at most one slice.
+    # The loop below does not look inside fields of up to `small` bytes. Even the maximum number of such fields fills at
+    # most one slice.
     small = limits.JSON_SLICE_BYTES // left
     unread: list[tuple[Descriptor, int, int]] = [(codec.descriptor, 0, len(message))]
     try:

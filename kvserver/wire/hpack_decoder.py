@@ -115,8 +115,9 @@ class HeaderDecoder(Generic[_Value]):
         self._list_bytes_max = list_bytes_max
         self._blocks = blocks
         self._inserted = 0
-        # A block's shape is its indexed fields, identified by insertion number (see `recall`). This maps each shape to
-        # its cached result, and to the insertion number of the oldest table entry that the shape uses.
+        # This cache is keyed by a header block's *shape*: the table entries that the block refers to, each identified
+        # by its insertion number (see `recall`). Each value holds the decoded result, and the insertion number of the
+        # oldest entry in the shape.
         self._shapes: dict[bytes | tuple[bytes, bytes], tuple[_Value, int]] = {}
         self._shapes_since = 0
         # This is the shape and the oldest insertion number of the last block that missed the cache.

@@ -121,7 +121,8 @@ class FunctionMonitor:
         # Mark the timer as expired first, so that a call that begins meanwhile on another thread starts a new timer.
         self._timer_loop = None
         if not self._running:
-            # Clear the problem, which may still be active if the hung call ended while it was being reported.
+            # No call is running, so clear any report of a hung call. The report can still be active if the call ended
+            # while it was being reported.
             self._hung.clear()
             return
         seconds = self._longest_seconds()

@@ -97,8 +97,9 @@ def _shared_writes(operations: Sequence[Operation], when: Sequence[Compare]) -> 
                 yield replace(shared, when=[*when, *shared.when])
         elif isinstance(operation, Txn):
             yield from _shared_writes(operation.then, [*when, *operation.when])
-            # Conditions cannot be negated, so the writes of `otherwise` get only the outer conditions, and may run
-            # needlessly. That may make a subscriber report a gap that does not exist, but it never hides a real gap.
+            # A write in `otherwise` should run only if this txn's conditions fail, but conditions cannot be negated. So
+            # the write gets only the outer conditions, and may run needlessly. A needless write may make a subscriber
+            # report a gap that does not exist, but never hides a real gap.
             yield from _shared_writes(operation.otherwise, when)
 
 

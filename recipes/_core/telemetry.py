@@ -1,10 +1,11 @@
 """Spans and measurements of sends, handler attempts and lock waits, by OpenTelemetry's messaging conventions.
 
 A ``send`` span puts its context into the headers, and each attempt's ``process`` span is its child, so a request, the
-work that it causes and all retries form one trace. Headers that already have a trace context keep it, and the span
-links to it. The exception is a handler that forwards the headers of its own message. Without a provider
-(:mod:`recipes._runtime.instruments`) nothing is imported and no header is added. Propagators, samplers and span
-processors are the application's code: their errors are logged, and never fail an operation.
+work that it causes and all retries form one trace. If the headers already have a trace context, that context is kept,
+and the ``send`` span links to it. But if a handler forwards the headers of its own message, their context is replaced.
+
+Without a provider (:mod:`recipes._runtime.instruments`) nothing is imported and no header is added. Propagators,
+samplers and span processors are the application's code: their errors are logged, and never fail an operation.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ class Publishing(Sending):
 
 
 def _count_failed_publish(error: BaseException) -> None:
-    # A cancellation is not a failure.
+    # Count only instances of `Exception`, so that a cancellation is not counted as a failure.
     if isinstance(error, Exception) and (metrics := instruments()) is not None:
         metrics.failed_publishes.add(1)
 
@@ -211,8 +212,8 @@ class AttemptTrace:
 
         The first ``Exception`` wins: a cancellation may turn out to be a lost session, and a nack follows its cause.
         """
-        # Do not store an error outside an attempt. Only `end` drops the stored error, so such an error would stay, and
-        # keep the handler's frames alive.
+        # Ignore an error that is reported outside an attempt, when `_depth` is 0. Only the `end` of an attempt drops
+        # the stored error, so the error would stay stored and keep the handler's frames alive.
         if error is None or not self._depth:
             return self
         if self._error is None or _rank(error) > _rank(self._error):
@@ -234,7 +235,7 @@ class AttemptTrace:
         self._error = None
         if (metrics := instruments()) is not None:
             fields = self.fields
-            # Hot path: most attempts are the first at a message, and succeed.
+            # Use a cached recorder for the most common case: a successful first attempt at a topic's message.
             if cause is None and fields["attempt"] == 1 and "topic" in fields:
                 topic = self._metric_topic or fields["topic"]
                 _success_recorder(metrics, topic, fields["group"])(perf_counter() - self._began)
@@ -395,7 +396,8 @@ def _carrier(span: Span | None) -> dict[str, str]:
     """Return the headers for the current baggage and a span, by default the current one."""
     carrier: dict[str, str] = {}
     with _contained():
-        # This import raises if OTEL_PROPAGATORS names a propagator that is not installed.
+        # The import is inside `_contained`, because it raises if OTEL_PROPAGATORS names a propagator that is not
+        # installed.
         from opentelemetry import propagate, trace
 
         propagate.inject(carrier, None if span is None else trace.set_span_in_context(span))

@@ -29,7 +29,10 @@ UNIQUE_BYTES = 4
 """Random bytes that make owner names unique within a process."""
 
 ID_BYTES_MAX = 4096
-"""The maximum length of an id. One request may contain an id eight times (a claim), or a hundred ids (a trim)."""
+"""The maximum length of an id, which keeps requests small.
+
+A claim request contains one id eight times, and a trim request may contain a hundred ids.
+"""
 
 
 def whole_number(name: str, value: int, *, least: int = 1, most: int | None = None) -> int:
@@ -270,7 +273,8 @@ class TimeLimit:
         try:
             await self._limit.__aexit__(kind, error, traceback)
         except TimeoutError:
-            # This catches only the expiry of this time limit, because `__aexit__` does not re-raise the body's errors.
+            # Replace the TimeoutError with a descriptive error. The TimeoutError always means that this time limit
+            # expired, because `__aexit__` does not re-raise the body's errors.
             raise self._error(self._sentence(f"{self._timeout:g} s")) from None
 
 

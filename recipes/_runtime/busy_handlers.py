@@ -136,7 +136,8 @@ class _Backlog:
             return False
         self._busy.running += 1
         try:
-            # A finalizer may have logged in the meantime, which emits the waiting records, so there may be none left.
+            # Check again that a record is waiting. A finalizer may have logged in the meantime, and that call would
+            # have emitted all waiting records.
             if self.records:
                 context, record = self.records.popleft()
                 context.run(self._emit, record)

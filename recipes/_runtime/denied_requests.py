@@ -31,7 +31,8 @@ class IfPermitted:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         is_denied = isinstance(error, self._kind) and getattr(error, "code", None) == Code.PERMISSION_DENIED
         if is_denied:
-            # Keep only the text. The error's traceback refers to the caller's frame, which refers to this object.
+            # Store only the error's text. Storing the error would create a reference cycle, because its traceback
+            # refers to the caller's frame, which refers to this object.
             self.denial = str(error)
         return is_denied
 

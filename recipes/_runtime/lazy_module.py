@@ -16,7 +16,8 @@ class LazyModule:
         self._name = name
 
     def __getattr__(self, name: str) -> object:
-        # Tools probe a module's globals for attributes such as `__wrapped__`, which must not trigger the import.
+        # Reject names with a leading underscore without importing the module. Tools probe a module's globals for
+        # attributes such as `__wrapped__`, and such a probe must not trigger the import.
         if name.startswith("_"):
             raise AttributeError(name)
         return getattr(import_module(self._name), name)

@@ -1,7 +1,7 @@
-"""Finds SQLAlchemy's mapped objects in a payload, and loads their expired fields. It does not import SQLAlchemy.
+"""Finds SQLAlchemy's mapped objects in a payload, and loads their expired fields, without importing SQLAlchemy.
 
-SQLAlchemy expires an attribute by removing it from the object's ``__dict__``, as a commit does with all of them.
-Pydantic serializes that dictionary, so it would silently omit the field.
+SQLAlchemy expires an attribute by removing it from the object's ``__dict__``, and a commit expires all attributes.
+Pydantic serializes that dictionary, so it would silently omit an expired field.
 """
 
 from __future__ import annotations

@@ -86,7 +86,8 @@ class LeaseClock:
 
     def state(self, now: float) -> SessionState:
         """Return the state at ``now``, which must be monotonic. LOST is final."""
-        # These two cases change no state, so they need no lock, which a forked child could have inherited as held.
+        # Handle the two cases that change no state without taking the lock. A forked child may have inherited the lock
+        # in the locked state, and would then block forever.
         if self.reason is not None:
             return SessionState.LOST
         if now < self.acknowledged_at + self.ttl / 2 and self.reason is None:

@@ -95,8 +95,8 @@ class Pacer:
         try:
             seconds = await _time_response(self._probe)
         except ClientError:
-            # A failed probe may mean an overload, which needs a delay, or an outage, which does not. So base the delay
-            # on how long the last response took.
+            # After a failed probe, base the delay on the duration of the last response. The failure alone does not
+            # distinguish an overload, which needs a delay, from an outage, which does not.
             self._next_probe_at = loop.time() + self._delay_after(self._response_seconds)
             raise
         # A single slow response, as at the end of an outage or an election, causes no delay.
@@ -130,7 +130,8 @@ async def _time_response(probe: Callable[[], Awaitable[object]]) -> float:
     try:
         await probe()
     except ClientError as error:
-        # A rejection still shows how fast the server responds, so only an outage is an error here.
+        # Re-raise only if the cluster is unavailable. Any other error is a response from the server, so its duration is
+        # a valid measurement.
         if is_outage(error):
             raise
     finally:

@@ -67,7 +67,8 @@ BACKOFF_SECONDS_MAX = 2.0
 clients from waiting long for a server that has recovered.
 """
 
-# This many doublings exceed every maximum backoff. The limit keeps the delay from overflowing a float.
+# The number of doublings is capped, so that the delay cannot overflow a float. The cap is high enough to reach every
+# maximum backoff.
 _DOUBLINGS_MAX = 16
 
 # SystemRandom has no seed, so forked workers and programs that seed `random` do not retry in lockstep.

@@ -191,8 +191,8 @@ class SharedLease:
 
     async def replace(self, lease: LeaseLike, error: ClientError) -> bool:
         """Return whether a lease may have caused a write's error, and switch to another lease if so."""
-        # A denial may be due to another client's key on the shared lease, because using a lease needs write access to
-        # all of its keys. So switch to a private lease.
+        # If the write was denied, switch to a private lease. Using a lease requires write access to all of its keys, so
+        # another client's key on the shared lease may have caused the denial.
         if error.code == Code.PERMISSION_DENIED:
             return self._unshare(lease)
         if isinstance(error, LeaseNotFoundError):

@@ -71,9 +71,9 @@ def main(
             os.kill(os.getpid(), signal.SIGINT)
         code = EXIT_BY_SIGINT
     if argv is None:
-        # All output is flushed. Skip interpreter shutdown: it takes longer than a get, and fails on the thread that
-        # reads stdin for an interactive watch.
-        # The code is converted because Windows exit codes are unsigned, but os._exit takes a signed 32-bit integer.
+        # Exit immediately, now that all output is flushed. A normal interpreter shutdown takes longer than a `kvctl
+        # get`, and fails on the thread that reads stdin for an interactive watch. Convert the exit code to a signed
+        # 32-bit integer for os._exit, because Windows exit codes are unsigned.
         os._exit(code if code < 2**31 else code - 2**32)
     return code
 

@@ -48,8 +48,8 @@ def run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], envi
         except InputTooLargeError as error:
             raise bad_args(str(error)) from None
         except (UnicodeEncodeError, TypeError) as error:
-            # protobuf and orjson raise these errors for text that is not UTF-8. The message omits that text, which may
-            # be a password.
+            # Turn the error that protobuf or orjson raises for text that is not UTF-8 into a usage error, and re-raise
+            # any other error. The usage error does not quote the text, because the text may be a password.
             if "surrogates not allowed" not in str(error):
                 raise
             raise bad_args("an argument is not UTF-8: check its encoding; keys and values may be any bytes") from None

@@ -15,7 +15,7 @@ def own_identity() -> str:
 def has_exited(identity: str) -> bool:
     """Return whether a process is certainly gone. False if it is out of sight, or if the identity is empty."""
     pid, _, scope = identity.partition("@")
-    # Signal 0 cannot probe a process on Windows, where it means Ctrl-C.
+    # Assume that the process is alive on Windows. The probe below sends signal 0, which means Ctrl-C there.
     if os.name != "posix":
         return False
     if scope != _scope() or not pid.isdecimal():
@@ -32,5 +32,5 @@ def _scope() -> str:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{boot}/{os.readlink('/proc/self/ns/pid')}"
     except OSError:
-        # These files exist only on Linux.
+        # Fall back to the host name, because these /proc files exist only on Linux.
         return socket.gethostname()

@@ -46,8 +46,9 @@ class RecordClaim:
     async def _write(
         self, key: bytes, lease_id: int, writes: Sequence[Operation], is_new: bool
     ) -> tuple[int, KeyValue | None]:
-        # This condition holds if the key is missing, or is as this process left it. It also holds for an older record
-        # that a restore of the store has brought back.
+        # A new claim writes unconditionally. Otherwise, write only if the key has not been modified since this process
+        # last wrote it. The comparison also holds if the key is missing, or if a restore of the store has brought back
+        # an older record.
         when = [] if is_new else [ModRevision(key) < self._written_at + 1]
         while True:
             claim = self._client.txn(when=when, then=[Get(key), *writes], otherwise=[Get(key)])

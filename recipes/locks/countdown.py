@@ -133,8 +133,8 @@ class Countdown(WatchSink):
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         deletions = [(event.kv.mod_revision, event.prev_kv.create_revision) for event in events]
         tokens = sorted(created for _, created in deletions)
-        # A create revision of 0 means that a deleted key's previous value was compacted, so its place in the queue is
-        # unknown.
+        # Invalidate the countdown if a deleted key's place in the queue is unknown. That shows as a create revision of
+        # 0, which means that the key's previous value was compacted.
         if not tokens[0]:
             self.invalidate()
             return
@@ -174,8 +174,9 @@ class Countdown(WatchSink):
         state = (first.token, first.departures)
         if state == before:
             first.wake(None)
-        # Waiters that join a long queue skip the check for data keys (those without a lease), and such a key would
-        # stall the countdown. So in a long queue, check for a stall much sooner.
+        # In a crowded queue, schedule the next check much sooner, unless this check has just woken the first waiter.
+        # Waiters that join a crowded queue do not look for data keys (those without a lease), and such a key would
+        # stall the countdown.
         seconds = self._poll_seconds / (40 if self._was_crowded and state != before else 2)
         self._timer = asyncio.get_running_loop().call_later(seconds, self._check_progress, state)
 

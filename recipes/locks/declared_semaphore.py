@@ -34,8 +34,8 @@ from recipes.locks.wait_rules import Blocker, Permits
 class DeclaredSemaphore(Semaphore):
     """A semaphore whose clients need not agree on the number of permits, and which excludes the lock of its name."""
 
-    # The message of a timeout does not say that all permits are taken, because the caller may have waited for the lock
-    # of the same name.
+    # Override the timeout message of Semaphore, which says that all permits are held. Here the caller may have waited
+    # for the lock of the same name instead.
     _WAITED_FOR = "it is held by {}"
 
     def _contenders(self, session: Session) -> Sequence[Contender]:

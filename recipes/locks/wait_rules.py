@@ -158,8 +158,9 @@ class Standby(Exclusive):
         found = before[0] if before else []
         self.length = found.count if isinstance(found, RangeResult) else len(found)
         ahead = list(found)[: self.lookback]
-        # If the contenders just ahead all have different leases, watching them is enough. Contenders that share a lease
-        # stall together, so they are no backup for each other.
+        # If `lookback` contenders are ahead and all have different leases, this contender is not near the front, so
+        # watch the nearest and the furthest of them. Contenders that share a lease stall together and cannot replace
+        # each other, so this contender then counts as near the front.
         if len({item.lease_id for item in ahead}) == self.lookback:
             return Blocker(ahead[0].raw_key, other_key=ahead[-1].raw_key if len(ahead) > 1 else b"")
         self.near_front.set()
@@ -200,7 +201,7 @@ class SizedRule(Exclusive):
         try:
             await agree_on_size(client, self._size_key, self._size, self._what, timeout=timeout)
         except OutcomeUnknownError:
-            # The next attempt to join the queue shows whether the size was stored.
+            # Ignore the unknown outcome, because the next attempt to join the queue shows whether the size was stored.
             pass
 
 

@@ -65,7 +65,9 @@ class _LastMessage:
 
 
 class ConfirmedMessages:
-    """One client's last message in each topic. Hot: benchmark ``publish``.
+    """Remembers the last message that one client has published to each topic.
+
+    This is a hot path, which the ``publish`` benchmark covers.
 
     Attributes:
         mark: The cluster's ID and the highest offset.

@@ -69,7 +69,8 @@ class KeyListing:
                 raise
             self._is_useful = False
             return None
-        # The listing is out of date if a message was deleted since, or the store was replaced.
+        # Discard the page if its offsets differ from the listed ones, so that the caller scans instead. They differ if
+        # a message was deleted after the listing was made, or if the store was replaced.
         is_current = [record.mod_revision for record in raw_records(page)] == self._offsets[places]
         return page if is_current else None
 
@@ -87,10 +88,10 @@ class KeyListing:
         return self._is_useful
 
     def _places(self, after: int, limit: int) -> slice | None:
-        """Return the part of the listing for a page, or None if the listing does not have it.
+        """Return the slice of the listing that forms the next page, or None if the listing does not cover that page.
 
-        The reader drops a page's last offset, which may be incomplete. So a page must have all keys of one offset, and
-        at least one more.
+        The reader drops the messages of a page's last offset, because the page may not have all of them. So the slice
+        includes all keys of its first offset and at least one more key, even if that exceeds ``limit``.
         """
         offsets = self._offsets
         start = bisect_right(offsets, after)

@@ -68,7 +68,8 @@ class TimeBuckets:
                 await self.renew_bookkeeping_lease(timeout, verify=verify)
                 self._current = lease_id
         except OutcomeUnknownError as error:
-            # The unknown outcome is harmless, because any lease or key that the request created will expire.
+            # Raise `UnavailableError` instead, because no message was sent yet. The lease request's unknown outcome is
+            # harmless, since any lease or key that it created will expire.
             raise UnavailableError(f"no lease for messages of topic {self._keys.name!r}: {error}") from error
         return lease_id
 

@@ -48,8 +48,8 @@ class Admission:
         if self._is_over or self._is_accepted() or self._serves_through_outage():
             self._is_over = True
             return False
-        # Do not report "pending" to the registration's own health check. The registration waits for that check to pass,
-        # and the check would in turn wait for the registration.
+        # Return False if the caller is the registration's own health check, to avoid a deadlock. The registration waits
+        # for that check to pass, and the check would in turn wait for the registration.
         return self._announcer is None or not health_check.in_health_check.get()
 
     def _is_accepted(self) -> bool:

@@ -108,9 +108,9 @@ class _Child(NamedTuple):
         verdicts = await self.verdicts.call(VERDICT_SECONDS)
         if verdicts is not None or not (seconds := self.verdicts.silent_seconds):
             return verdicts
-        # The child has not responded. A long silence means that the child is frozen or that a call holds the GIL, and
-        # waiting for the store causes neither. A short silence may only mean a busy machine. In that case the child
-        # counts as starting, so the instance stays ready if a sibling is ready.
+        # The child has not responded. After a long silence, fail both probes: the child is frozen or a call holds the
+        # GIL, and an outage of the store causes neither. After a short silence, which may only mean a busy machine,
+        # report the child as starting. The instance then stays ready if another child is ready.
         return Verdicts(BLOCKED, BLOCKED) if seconds > loop_watchdog.BLOCKED_SECONDS else Verdicts(not_ready=STARTING)
 
 
@@ -139,8 +139,8 @@ class ChildProcesses:
         """Return the combined liveness and readiness of all children."""
         found = await asyncio.gather(*(child.ask() for child in self._children.copy().values()))
         verdicts = combine(filter(None, found))
-        # Once the instance has been ready, any later child is a replacement. Children inherit this flag, so that an
-        # outage of the store does not keep them unready.
+        # Once the instance has been ready, any child that is forked later replaces an earlier one. Such a child
+        # inherits `is_replacement`, which lets it become ready even during an outage of the store.
         self._runtime.is_replacement |= not verdicts.not_ready
         return verdicts
 

@@ -138,7 +138,8 @@ class HandlerLoops:
             self._session.begin_shutdown()
             self._stop.set()
             for task in self._tasks.values():
-                # A cancelled recipe waits for its running handlers, and cancels them only after the drain period.
+                # Cancelling the task starts its drain: the recipe waits for its running handlers, and cancels them only
+                # after the drain period.
                 task.cancel()
             self._draining = start_detached(self._wait_for_handlers(), name="recipes-drain-handlers", log_failure=False)
         return self._draining

@@ -105,7 +105,10 @@ def decode_workers(
 
 
 def decode_declared(key: str, value: str | bytes) -> tuple[tuple[HandlerInfo, ...], bool]:
-    """Return the handlers that a stored list declares, and whether it is complete. Older lists omit other pools."""
+    """Return the handlers in a stored list, and whether they are all of the service's handlers.
+
+    Lists from older releases are incomplete, because they omit the handlers that other pools run.
+    """
     handlers = _decode_handlers(key, value)
     elsewhere = orjson.loads(value)[0].get(ELSEWHERE) if handlers else None
     if elsewhere is None:

@@ -26,7 +26,8 @@ class BlockingProxy(Wrapper):
 
         def __getattr__(self, name: str) -> NoReturn:
             hint = ""
-            # An asynchronous recipe looks up these attributes on its client, so it was probably given a blocking one.
+            # An asynchronous recipe looks up `_core` and `rpc` on its client. A lookup of either here probably means
+            # that such a recipe was given a blocking client, so add a hint.
             if name in ("_core", "rpc"):
                 hint = "; this is a blocking client: import the recipe from recipes.sync, or the client from recipes"
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")

@@ -40,7 +40,7 @@ async def serving(service: BaseService[Any], app: App) -> AsyncIterator[str]:
             await cleanup.enter_async_context(_tornado_server(app, listener))
         else:
             await cleanup.enter_async_context(_asgi_server(app, listener))
-            # Usually the application's lifespan has started the service.
+            # Start the service here only if the application's lifespan has not already started it.
             if service._runtime.loop is None:
                 await cleanup.enter_async_context(_running(service))
         yield join_host_port(LOOPBACK, listener.getsockname()[1])
@@ -79,7 +79,8 @@ async def _asgi_server(app: Any, listener: socket.socket) -> AsyncIterator[None]
     server = uvicorn.Server(uvicorn.Config(app, log_config=None, timeout_graceful_shutdown=SHUTDOWN_SECONDS))
 
     async def serve() -> None:
-        # Leave the signal handlers to the test runner. uvicorn raises SystemExit if the application fails to start.
+        # Disable uvicorn's signal handlers, so that the test runner keeps its own. Suppress the SystemExit that uvicorn
+        # raises if the application fails to start; the loop below reports that failure.
         with patch.object(server, "capture_signals", nullcontext), suppress(SystemExit):
             await server.serve([listener])
 

@@ -52,7 +52,7 @@ async def _find_twins(given: Config, own_urls: Sequence[str], member_id: int, pr
         log.debug("cannot check for clones: %s", error)
         return []
     answers, _ = await query_statuses(sorted({*own_urls, *await addresses.join_urls(given)}), token)
-    # Ignore machines that have no status ("standing") yet. Such a machine may have a copied disk image, but may still
-    # choose a new ID.
+    # Find the machines that report this member's ID. Ignore a machine that has no status ("standing") yet: even if its
+    # disk image is a copy of this member's, it may still choose a new ID.
     same = {url: answer for url, answer in answers.items() if answer["standing"] and answer["id"] == member_id}
     return [url for url, answer in same.items() if answer.get("process") != process_id]

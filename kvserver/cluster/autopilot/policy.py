@@ -241,8 +241,9 @@ class HealingPolicy:
         oldest = self._now - 2 * times.takeover_seconds
         self._asking_since = {one: since for one, since in self._asking_since.items() if since > oldest}
         asking_seconds = self._now - self._asking_since.setdefault(applicant.id, self._now)
-        # Reject the applicant only if the existing member has responded well after the applicant's first request.
-        # Otherwise the applicant may be that same member, restarted with an empty disk.
+        # Reject the applicant permanently only if the existing member is healthy, and has responded more than
+        # `lapse_seconds` after the applicant's first request. Otherwise the applicant may be that same member,
+        # restarted with an empty disk, so the second error below tells it to retry.
         if self.detector.healthy_seconds(rival.member_id) and asking_seconds - silent_seconds > times.lapse_seconds:
             raise KvError(
                 f"kvserver: {applicant} cannot join, since the member {rival.name} runs at "
@@ -319,8 +320,8 @@ class HealingPolicy:
         if not ready:
             return None
         has_vacancy = count % 2 == 0
-        # Add voters only while all current ones are healthy. Growing passes through an even number of voters, which
-        # needs a larger quorum but tolerates no more failures.
+        # Grow the cluster only while all current voters are healthy. Voters are added one at a time, so their number is
+        # briefly even. An even number needs a larger quorum, but tolerates no additional failure.
         can_grow = grows and self._count_healthy(self._voters) == count
         if not (has_vacancy or can_grow):
             return None

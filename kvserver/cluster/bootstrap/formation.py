@@ -276,7 +276,8 @@ class Formation:
         if any(map(self._yields_to, twins)):
             return RenewId()
         served = {member_id for one in started.values() for member_id in one.served}
-        # A member with this ID has already served clients, but this machine lacks its log and so must not use the ID.
+        # Take a new ID if a member with this ID has already served clients. This machine lacks that member's log, so it
+        # must not use the ID.
         if own.id in served:
             return RenewId()
         # A cluster has started without this ID among its founders, so this machine needs a new ID to join it.

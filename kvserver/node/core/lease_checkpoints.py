@@ -123,8 +123,9 @@ class LeaseCheckpoints:
             # again.
             left -= self._settings.election_timeout_seconds
         recorded = self._lessor.checkpoints.get(lease.lease_id, lease.ttl)
-        # Delay a lease's first checkpoint more than later ones. After the first checkpoint, the lease's next renewal
-        # needs a log write. Further checkpoints add no such cost.
+        # A checkpoint is due once this share of the recorded time has passed. The share is larger for a lease's first
+        # checkpoint, because that checkpoint has an extra cost: the lease's next renewal then needs a log write. Later
+        # checkpoints add no such cost.
         share = limits.LEASE_CHECKPOINT_FIRST_SHARE if recorded == lease.ttl else limits.LEASE_CHECKPOINT_NEXT_SHARE
         if not at_shutdown and recorded - left < min(share * recorded, limits.LEASE_CHECKPOINT_SECONDS):
             return 0

@@ -155,7 +155,8 @@ class MemberChanges:
             self._withdraw(local.leader_call)
             for request in [request for request in self._requests if request.change == local.change]:
                 self._requests.remove(request)
-                # Another caller may have requested the same change. This error makes that caller retry its request.
+                # This queued request may belong to another caller that asked for the same change. Fail it with
+                # NotLeaderError, which makes that caller send its request again.
                 request.done(errors.NotLeaderError())
         self._end(local, errors.DeadlineExceededError())
 

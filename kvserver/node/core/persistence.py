@@ -107,9 +107,9 @@ class SnapshotSchedule:
         if index - self._index >= self._count and self.bytes_since >= self._bytes - limits.SNAPSHOT_SMALL_BYTES:
             self._wanted = True
         elif self.bytes_since >= self._log_bytes:
-            # The log size that triggers a snapshot scales with the store's size. That scaling bounds both the size of
-            # the log and the write amplification. Use the store's current size, because the store may have shrunk since
-            # the last snapshot.
+            # Request a snapshot once the log is large relative to the store. A threshold that scales with the store's
+            # size bounds both the size of the log and the write amplification. Use the store's current size, because
+            # the store may have shrunk since the last snapshot.
             size = self._machine.store.size_bytes
             if self.bytes_since >= max(min(self._bytes, size), size // limits.SNAPSHOT_STATE_SHARE):
                 self._wanted = True
@@ -229,9 +229,9 @@ class GroupCommit:
             raft = self._raft
             # The log before the snapshot is about to be deleted and may hold the last hard state, so rewrite it.
             commit = min(raft.commit_index, raft.log.handed_stable)
-            # Store a lower commit index if this marker overtakes an earlier write that failed for lack of disk space.
-            # The retry of that write may replace entries that are on disk now, so those entries must not be marked as
-            # committed.
+            # `_overtaken` is an earlier write that failed for lack of disk space, and that will be retried after this
+            # marker. The retry may replace entries that are on disk now. So store a lower commit index, which does not
+            # mark those entries as committed.
             if self._overtaken is not None:
                 commit = raft.log.committed_limit() if raft.log.snapshot is None else raft.log.applied
             hard_state = HardState(raft.term, raft.vote, commit)

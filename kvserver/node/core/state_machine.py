@@ -413,8 +413,8 @@ class StateMachine:
     def _apply_named(self, data: bytes, request: object) -> Result | Job:
         """Apply an entry from a user or the cluster itself, checking permissions if authentication is enabled."""
         name, who = self._latest_name
-        # Reuse the decoded user of the previous entry if this entry has the same prefix. The prefix encodes its own
-        # length, so it cannot match a longer name.
+        # If this entry starts with the same encoded user as the previous entry, reuse the decoded user. The encoding
+        # includes the length of the user's name, so a longer name that starts with the same bytes cannot match.
         if data.startswith(name) and len(data) > len(name):
             inner = data[len(name) :]
         else:
@@ -548,9 +548,8 @@ class StateMachine:
 
     def _apply_txn(self, data: bytes, request: object) -> Result | Job:
         if isinstance(request, Txn):
-            # If no client on this member waits for the response, the txn's reads can be skipped. Such a txn arrives
-            # here already parsed in two cases: it was parsed to check permissions or space, or it was too large to
-            # prune.
+            # The txn is already parsed, either for a check of permissions or space, or because it was too large to
+            # prune. Drop its reads if no client on this member waits for the response.
             if not self._has_waiter and request.has_ranges and request.summary.is_plain and not request.is_long:
                 request.drop_reads()
         elif self._has_waiter or len(data) > TXN_BYTES_COUNTED_MAX:

@@ -105,8 +105,8 @@ class Recovery:
         """Check that the snapshot reaches the log's first entry, and otherwise name the file that would."""
         wal = self._wal
         previous_segment = segment_path(wal.directory, wal.first_segment - 1)
-        # The newest segment that has entries is never deleted. If this log has no entries and does not begin with
-        # segment 1, a segment has been lost.
+        # A log that does not begin with segment 1 must contain entries, because the newest segment with entries is
+        # never deleted. If the log has none, report the preceding segment as lost.
         if not self.index.first_index and wal.first_segment > 1:
             raise IncompleteDataError(previous_segment, "is missing")
         recorded = SnapshotInfo(*max(self.markers, default=(0, 0)), size_bytes=0)
@@ -129,9 +129,9 @@ class Recovery:
         ahead = self._snapshotter.newest_valid(lambda info: info.index > last_index)
         if ahead is None:
             return
-        # --force-new-cluster votes in a new term, saves a snapshot, and then records the snapshot in the log. If the
-        # snapshot's term has no entries, that procedure was interrupted before its last step, so no part of the log is
-        # missing.
+        # Accept a snapshot from the current term if the log has no entries in that term. An interrupted
+        # --force-new-cluster leaves this state: it has voted in a new term and saved the snapshot, but has not recorded
+        # the snapshot in the log. No part of the log is missing.
         if ahead.term == self.hard_state.term > last_term:
             return
         voters = StateHeader.decode(next(self._snapshotter.open(ahead), b""), ahead.name).conf_state.voters

@@ -46,19 +46,20 @@ class Holding(NamedTuple):
     dead_bytes: int = 0
     # This is True if the backlog's consumers are running.
     is_read: bool = False
-    # The remaining fields apply only to a topic. A topic keeps up to `messages_kept` messages even after they are
-    # handled.
+    # The remaining fields apply only to a topic. `messages_kept` is the number of messages that the topic retains even
+    # after they are handled, or None if the backlog is not a topic.
     messages_kept: int | None = None
     declared_count: int = 0  # The `keep_messages` that another program has declared.
     has_declared_age: bool = False
     # This is True if a program has declared a size limit, or has removed the limit on the number of messages.
     has_other_bound: bool = False
     has_groups: bool = True
-    # This is True if the topic has no groups and has never dropped a message, so that its first group may still come.
+    # This is True if the topic has no consumer groups and has never dropped a message. Such a topic may be holding its
+    # messages for a first group that has not subscribed yet.
     awaits_group: bool = False
     # This is the total size of the other topics that may be waiting for their first group.
     awaiting_bytes: int = 0
-    # This is True if a service's lower limit for handled messages applies.
+    # This is True if the topic keeps only as many handled messages as fit into `handled_bytes`, a service's limit.
     keeps_little: bool = False
     # This is True if the store has just rejected a message for lack of space.
     is_store_full: bool = False
@@ -81,8 +82,9 @@ def limit_decision(space: StoreSpace, held: Holding) -> Decision:
     cost = item_cost(space, held.item_bytes)
     dead_items = held.dead_bytes // cost if space.used >= space.quota * CEILING_SHARE else 0
     others = space.used - (held.items + dead_items) * cost
-    # Two kinds of backlog may grow beyond the ceiling. One is a topic whose messages must be kept. The other is a
-    # backlog with running consumers, if the store's usage includes history (as on etcd) and so may not be live data.
+    # Most backlogs stop growing when the store is crowded, but two kinds may grow beyond the ceiling. The first is a
+    # topic that must keep its messages, for its first group or for a declared age. The second is a backlog with running
+    # consumers on a store whose usage includes history, as on etcd, because much of that usage may not be live data.
     goes_last = held.awaits_group or held.has_declared_age or (held.is_read and space.has_history)
     end = above_ceiling(space, thirds=1) if goes_last else space.quota * CROWDED_SHARE
     room = max(end - others, short_bytes(space))
@@ -94,8 +96,9 @@ def limit_decision(space: StoreSpace, held: Holding) -> Decision:
     capacity = max(capacity, round(held.declared_count / KEPT_SHARE))
     keep = min(held.messages_kept, max(1, int(capacity * KEPT_SHARE)))
     own_limit = topic_bytes(space) * KEPT_SHARE
-    # A topic that is used only for broadcasts never gets a group, but looks as if it were waiting for its first group.
-    # So trim the waiting topics normally once their total size exceeds the limit for one topic.
+    # A full topic stops keeping extra messages for its first group once all topics that wait for a group together
+    # exceed the limit for one topic. Without this cap, broadcast-only topics would keep those messages forever, because
+    # they look like waiting topics but never get a group.
     gives_way = held.items >= capacity and held.awaiting_bytes + held.items * cost > own_limit
     if held.has_declared_age or (held.awaits_group and not gives_way):
         keep = max(keep, min(held.messages_kept, int(own_limit // cost)))

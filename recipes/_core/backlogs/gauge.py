@@ -41,11 +41,12 @@ class BacklogState:
     behind: Sequence[str] = ("",)
     space: StoreSpace | None = None
     checked_at: float = -math.inf
-    # When the backlog became full, or its consumers last made progress since.
+    # This is the time at which the backlog became full. It is reset whenever the consumers make progress.
     full_since: float = 0.0
     # The backlog's length when it became full.
     full_length: int = 0
-    # The value of `items` at which the backlog would reach `full_length` again.
+    # While the backlog is full, this client may write until `items` reaches this value. Such writes only replace
+    # finished items, so the backlog does not grow beyond `full_length`.
     items_allowed: int = 0
     is_read: bool = False
     # The client's own writes: their number and size so far, and the time of the last one.
@@ -67,11 +68,12 @@ class Gauge:
         self.credit = 0.0
         # The client has written this many bytes since the last check.
         self.unchecked = 0.0
-        # The client's last write. Revisions since `space.revision` include others' writes.
+        # This is the revision of the client's last write. Its distance from `space.revision` is the number of writes
+        # that all clients have made since the last check.
         self.revision = 0
         self.reclaim_at = -math.inf
         self.backlogs: WeakValueDictionary[tuple[bytes, str], BacklogState] = WeakValueDictionary()
-        # Keeps recently checked states alive.
+        # `backlogs` holds only weak references, so this dict keeps the recently checked states alive.
         self.recent: dict[tuple[bytes, str], BacklogState] = {}
         self._asked_at = -math.inf
 

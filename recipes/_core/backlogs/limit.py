@@ -53,7 +53,8 @@ class BacklogLimit:
     _first_credit = 0
     """How many bytes a new client may write before its first check of the store's space.
 
-    Only topics allow such writes, because a full topic has a marker key that stops them.
+    Only the subclass for topics sets this above 0. Unchecked writes are safe there, because a full topic has a marker
+    key that makes them fail.
     """
 
     def __init__(self, client: Client, subject: str, waiters: str, old_dead: str = "", **parts: Sequence[str]) -> None:
@@ -131,8 +132,8 @@ class BacklogLimit:
                 refusal.written_at = state.written_at if signal is None or signal.has_written else -math.inf
                 raise remember(self._error(state.refusal), refusal)
         self.admits(items, size, force=True)
-        # Return one of only two values instead of the exact remaining time, because concurrent puts share a txn only if
-        # their timeouts are equal.
+        # Return the whole timeout after a short wait, and half of it otherwise. Concurrent puts share a txn only if
+        # their timeouts are equal, which the exact remaining time would prevent.
         return seconds if now() < began + seconds / 10 else seconds / 2
 
     async def _is_refused(self, source: Source | None, items: int, size: int, seconds: float) -> bool:
@@ -144,8 +145,9 @@ class BacklogLimit:
         """
         gauge = self.gauge
         state = self.state
-        # Handlers that wait for each other in a cycle (a ring) may exceed the limit. They would drain slowly if each
-        # write waited for a check, so the check runs in the background while the store is below the ceiling.
+        # Handlers that wait for each other in a cycle (a ring) may exceed the limit. While the store is below the
+        # ceiling, give them a deadline of now, so that the check runs in the background. The ring would drain slowly if
+        # each of its writes waited for a check.
         is_exempt = state.refusal and source in state.rings and state.rings[source].has_found_ring
         has_margin = gauge.space.used + gauge.unchecked < above_ceiling(gauge.space, thirds=0)
         deadline = now() + (0 if is_exempt and has_margin else seconds)
@@ -258,7 +260,8 @@ class BacklogLimit:
         has_room = self.gauge.space.used < above_ceiling(self.gauge.space, thirds=0)
         old = total if stored is None or has_room else min(total, int(stored.value))
         is_recorded = stored is not None and old == int(stored.value)
-        # Give the key a TTL. No check updates the key while the store has room, so its count would become outdated.
+        # Store the number of old dead letters with a TTL, so that an outdated number expires. No check updates the key
+        # while the store has room.
         record = partial(self._client.put, self._old_dead, str(old), ttl=timedelta(days=1))
         return total - old if is_recorded or await if_permitted(fits(record()), False) else total
 

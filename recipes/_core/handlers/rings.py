@@ -1,8 +1,9 @@
 """Finds handlers that wait for each other's backlogs in a ring, by edge chasing (Chandy, Misra and Haas).
 
-A handler that waits for a backlog keeps a leased key under that backlog's prefix for waiters. The key holds two lists:
-the backlog's lagging consumers, and the consumers that wait for those lagging consumers through this handler. A
-consumer that is in both lists waits for itself.
+A handler that waits for a backlog keeps a leased key under that backlog's prefix for waiters. The key holds two lists.
+The first names the consumers that the handler waits for: the backlog's lagging consumers. The second names the
+handler's own consumer, and all consumers that wait for that one, directly or indirectly. A consumer that is in both
+lists waits for itself, so there is a ring.
 """
 
 from __future__ import annotations

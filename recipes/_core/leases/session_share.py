@@ -60,7 +60,8 @@ class SessionShare(Session):
         self._full_prefixes = tuple(map(self._full_key, prefixes))
         self._release = release
         self._attached: OrderedDict[bytes, None] = OrderedDict()
-        # This is the lease that has the existing keys. During a move to a new lease, it is still the old one.
+        # This is the lease to which the existing keys are attached. During a move to a new lease, it is still the old
+        # lease.
         self._bound_to = lease
         self._reason = ""
         self._lease_id = TrackedLeaseId(lease.lease_id, self._attach, self.pending)
@@ -143,7 +144,8 @@ class SessionShare(Session):
         """Attach the existing keys to the new lease. They keep their values and their fencing tokens. Idempotent."""
         old = self._bound_to
         keys = list(self._attached)
-        # Scan the prefixes, because the server refuses to list a lease's keys if the user may not read one of them.
+        # Find the old lease's keys by scanning the prefixes, instead of asking the server to list them. The server
+        # refuses that request if the user lacks read permission for any of the lease's keys.
         for prefix in self.prefixes:
             async for item in live_scan(self.client, prefix, None):
                 if item.lease_id == old.lease_id:

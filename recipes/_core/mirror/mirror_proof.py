@@ -107,7 +107,8 @@ class MirrorProof:
         request = RangeRequest(
             key=self._key, range_end=self._end, revision=revision, min_mod_revision=anchor, limit=len(records) + 1
         )
-        # The expected count is that of all keys, because a response's count ignores the revision filter and the limit.
+        # Expect the count of all mirrored keys, and not only of `records`, because the count in a response ignores the
+        # revision filter and the limit.
         reads = [ExpectedRead(request, len(state), sorted(records, key=attrgetter("key")))]
         if anchor:
             reads += self._deletion_reads(state, anchor, revision)

@@ -65,7 +65,8 @@ class RemoteCall(Generic[T]):
         self.task.add_done_callback(on_failure)
 
     async def _run(self, work: Coroutine[Any, Any, T], on_failure: Callable[[Any], None]) -> None:
-        # The task reports its own result, because a done callback would run one turn of the loop later.
+        # Report the result from inside the task, and not from a done callback, which would run one iteration of the
+        # loop later.
         result = await (_resumed(work) if getattr(work, "cr_suspended", False) else work)
         assert self.task is not None
         self.task.remove_done_callback(on_failure)
@@ -75,7 +76,8 @@ class RemoteCall(Generic[T]):
         self._succeed(result)
 
     def _on_task_failed(self, work: Coroutine[Any, Any, T], task: asyncio.Task[None]) -> None:
-        # A task that is cancelled before its first step has never started the coroutine.
+        # Close the coroutine to avoid a "never awaited" warning. The coroutine has not started if the task was
+        # cancelled before its first step.
         work.close()
         self.task = None
         self._fail(asyncio.CancelledError() if task.cancelled() else cast(BaseException, task.exception()))

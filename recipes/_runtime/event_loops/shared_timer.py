@@ -32,8 +32,9 @@ class DelayedCall:
         self.start = None
 
 
-# Only its timer keeps a batch alive, so the batch disappears with its loop. The key has the loop's id and the delay.
-# The loop itself would be kept alive by the key if it were dropped without being closed.
+# The batches are keyed by the loop's ID and the delay. Only a batch's timer keeps the batch alive, so the entry
+# disappears with the loop. The key holds the ID instead of the loop, so that a loop that is dropped without being
+# closed can be garbage-collected.
 _batches: WeakValueDictionary[tuple[int, float], deque[DelayedCall]] = WeakValueDictionary()
 
 

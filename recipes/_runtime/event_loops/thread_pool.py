@@ -41,10 +41,11 @@ class ThreadPool:
     def __init__(self, name: str, *, spare_threads: int) -> None:
         self._name = name
         self._spare_threads = spare_threads
-        # These are the idle workers, oldest first. Removal is atomic, and the thread that removes a worker may use it.
+        # These are the idle workers, oldest first. A thread claims a worker by removing it from this dict. Removal is
+        # atomic, so no lock is needed.
         self._idle: dict[_Worker, bool] = {}
         after_fork_in_child(self._idle.clear)
-        # Exit hooks run in reverse order, so this one runs after those that are registered later.
+        # Register the exit hook early, so that it runs late: `atexit` runs its hooks in reverse order of registration.
         atexit.register(self._end_threads_in_hubs)
 
     def run(self, function: Callable[[], bool], ended: Callable[[], None] = lambda: None) -> None:

@@ -91,8 +91,9 @@ class WriteOrder:
         if (successor := _outcome_of(write)) is not write:
             self._track(successor, self._in_flight[write])
         elif not write.cancelled() and (error := write.exception()) is not None and _is_unanswered(error):
-            # Reading the exception also marks it as retrieved. The interrupted caller never reads it, so asyncio would
-            # log it otherwise.
+            # The write failed without a response and may still be applied, so keep tracking it until its deadline. The
+            # `exception()` call above also marks the error as retrieved. Otherwise asyncio would log the error, because
+            # the interrupted caller never reads it.
             self._track(_deadline_of(cast("UnaryFuture", write)), self._in_flight[write])
         del self._in_flight[write]
         if not self._in_flight:
@@ -127,8 +128,8 @@ class WriteOrder:
         """Wait until each interrupted write of the current task's thread has had its response or its deadline."""
         call = blocking_call.get()
         while call is not None and (earlier := self._interrupted(call.thread, call)):
-            # Check again afterwards, because a write that ends without a response is replaced by a wait for its
-            # deadline.
+            # The loop checks again after this wait, because a write that ends without a response is replaced by a
+            # future that waits for the write's deadline.
             await asyncio.wait(earlier)
 
     def _interrupted(self, thread: int, besides: BlockingCall | None) -> list[asyncio.Future[Any]]:

@@ -21,8 +21,8 @@ def prepare_directory(files: EmbeddedFiles) -> None:
     """
     _check_links(files.data_dir)
     if sys.platform != "win32" and os.geteuid() == 0 and os.path.exists(files.server_lock):
-        # The directory already exists, so there is nothing to create. When running as root, the directory's owner is
-        # checked later, and only if a server must be started.
+        # Root may use another user's existing directory, so skip the ownership check here. The owner is checked later,
+        # and only if a server must be started.
         return
     check_owner(files)
     _create_private(files.folder)

@@ -61,13 +61,14 @@ class Launch:
 
     def _follow(self, reading: int, reap: Callable[[], object]) -> None:
         with open(reading, "rb") as pipe:
-            # Take the output after the mark. If the server's program failed to load, there is no mark, and all output
-            # is used.
+            # The server's report is the output after REPORT_MARK. If the server's program failed to load, it wrote no
+            # mark, and `rpartition` returns the whole output.
             report = pipe.read().rpartition(REPORT_MARK)[2]
         lines = report.decode(errors="replace").strip().splitlines()
         # Keep the last line, because in a traceback that line has the cause.
         self.report = lines[-1] if lines else ""
-        # The application may reap all children itself, as gunicorn's master does.
+        # Ignore the error if the application has already reaped the server. gunicorn's master, for example, reaps all
+        # of its children.
         with suppress(ChildProcessError):
             reap()
 

@@ -42,8 +42,8 @@ REPLACE_SECONDS = 1.0
 _launches: weakref.WeakValueDictionary[str, Launch] = weakref.WeakValueDictionary()
 """This process's latest start for each directory. One client has several users, and any of them may have made it."""
 
-# This lock blocks forks while a server is being started. A child would inherit the server's lock file and its report
-# pipe, and keep both open after the server's death.
+# This lock blocks forks while a server is being started. A child forked at that moment would inherit the server's lock
+# file and report pipe, and would keep both open after the server had died.
 _no_fork = _thread.RLock()
 if hasattr(os, "register_at_fork"):
 
@@ -197,8 +197,8 @@ class EmbeddedUser:
             if lock is None:
                 self._is_waiting_for_other = self._launch is None
                 if self._launch is not None and self._launch.report:
-                    # The server that this client started has reported its outcome, so check that. The server lock may
-                    # belong to another client's later attempt.
+                    # Check the report of the server that this client started, although the server lock is held. That
+                    # server may have failed, and the lock may belong to a server that another client started later.
                     self._check_last_start()
                 return True
             with lock:

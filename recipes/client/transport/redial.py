@@ -84,8 +84,9 @@ class Redial:
             if self.failures <= skipped:
                 return
         deadline = now() + YIELD_SECONDS_MAX
-        # Let the lease renewals reconnect first. They are polled, because they may run on another thread. The poll
-        # interval also gives the renewals of other clients a head start.
+        # Wait until the channels that renew leases have reconnected, because renewals are more urgent. Poll those
+        # channels, because they may run on another thread. The poll interval also gives the renewals of other clients a
+        # head start.
         while any(is_redialing() for is_redialing in self._yields_to) and now() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(self._rng.uniform(YIELD_POLL_SECONDS / 2, YIELD_POLL_SECONDS))
 

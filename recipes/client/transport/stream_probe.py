@@ -25,7 +25,10 @@ if TYPE_CHECKING:
     from kvserver.wire.client import ClientStream
 
 CHECK_SECONDS = 2
-"""The interval between checks. Waits count checks and not time, so a blocked event loop is not blamed on the member."""
+"""The interval between checks of a stream.
+
+A wait counts these checks instead of the elapsed time, so that a blocked event loop is not mistaken for a dead member.
+"""
 
 QUIET_SECONDS = 10
 """How long a stream may be quiet before it is probed."""

@@ -171,7 +171,7 @@ def _matches_by_position(old: Sequence[Hashable], new: Sequence[Hashable]) -> li
 
 def _most_matches(old: Sequence[Hashable], new: Sequence[Hashable]) -> list[tuple[int, int]]:
     """Return the index pairs of a longest common subsequence, or none if the search is too expensive."""
-    # An item that only one side has cannot match, and would only use up the search's steps.
+    # Leave out the items that only one side has. They cannot match, and would only use up the search's steps.
     shared = set(old) & set(new)
     old_places = [index for index, item in enumerate(old) if item in shared]
     new_places = [index for index, item in enumerate(new) if item in shared]

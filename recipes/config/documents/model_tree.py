@@ -103,7 +103,7 @@ def with_parts(value: T, parts: Mapping[Any, object]) -> T:
             # Write to `__dict__`, because a deprecated field has a descriptor that rejects even `object.__setattr__`.
             vars(result)[name] = part
         else:
-            # A plain assignment would fail on a frozen dataclass.
+            # Use `object.__setattr__`, because a plain assignment would fail on a frozen dataclass.
             object.__setattr__(result, name, part)
     return result
 

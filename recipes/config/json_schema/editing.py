@@ -166,8 +166,8 @@ def parse_value(text: str, rules: list[Schema], stored: Json) -> Json:
         parsed = cast(Json, json.loads(text, parse_constant=str, parse_float=str if holds_text else float))
     except ValueError:
         return text
-    # If the field accepts a string, keep the text when converting it to a float would change its digits, as with a
-    # Decimal or an ID.
+    # Return the original text instead of a float if the field accepts strings and the conversion would change the
+    # digits. That matters for a Decimal or an ID.
     takes_text = any(one.get("type") == "string" and not {"enum", "const", "format"} & one.keys() for one in rules)
     return text if takes_text and isinstance(parsed, float) and json.dumps(parsed) != text else parsed
 

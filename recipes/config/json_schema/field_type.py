@@ -330,7 +330,8 @@ class FieldType:
         """Yield the fields that a group sets, with the paths from which the model reads them."""
         for field in (field for variant in self._groups for field in variant.fields):
             marks = as_object(field.rules)
-            # An older schema does not say which of a field's aliases the model accepts, or which it tries first.
+            # Skip a field that has aliases but no list of accepted paths. Such a field comes from an older schema,
+            # which does not say which aliases the model accepts, or in which order.
             is_known = ACCEPTED_MARK in marks or ALIASES_MARK not in marks
             if is_known and (path := field.path_in(group)):
                 yield field, path
@@ -411,9 +412,9 @@ class FieldType:
         if len(self._groups) < 2:
             return False
         if not self._matching_tags(weak):
-            # The weaker group's tag (its discriminator value) matches no variant, and may be a typo. Ignore the tag in
-            # this comparison, unless the stronger group overrides it. The tag then stays in the merged data, and the
-            # model rejects it.
+            # The weaker group's tag (its discriminator value) matches no variant, and may be a typo. Compare only the
+            # fields that the stronger group also sets. Unless the stronger group overrides the tag, the bad tag then
+            # stays in the merged data, so that the model rejects it.
             weak = {name: value for name, value in weak.items() if name in strong}
         return not set(self._chosen_by(weak)) & set(self._chosen_by(strong))
 
@@ -425,8 +426,8 @@ class FieldType:
         """Return the fields of the weaker group that its own variant does not declare, so they outlast that variant."""
         chosen = self._chosen_by(strong)
         replaced = self._chosen_by(weak) or [one for one in self._groups if one not in chosen]
-        # If a tag decides the new variant, fields of any variant can be kept. Otherwise keep only those of the new
-        # variant, because other fields could make the model choose a different one.
+        # If the stronger group's tag selects exactly one variant, keep fields that any variant declares. Otherwise keep
+        # only fields of the chosen variants, because other fields could make the model choose a different variant.
         heirs = self._groups if len(self._matching_tags(strong)) == 1 else chosen
         return {
             name: value

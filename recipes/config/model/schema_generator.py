@@ -52,7 +52,8 @@ class LenientSchemaGenerator(GenerateJsonSchema):
             self._class_config = outer_config
         if not _is_parser(schema) and not _converts_input(schema, outer_config):
             return rules
-        # Mark the shared definition, so that the other fields of this type get the mark too.
+        # If the type has a shared definition, put the mark on that definition, so that it applies to all fields of this
+        # type.
         if "ref" in schema and "$ref" in rules:
             definition = self.get_schema_from_definitions(rules["$ref"])
             if definition is not None:

@@ -101,8 +101,8 @@ class Recollection:
     async def _is_lost(self, last: Candidate, active: Candidate) -> bool:
         if not last.raw or active.version > last.version or active.raw == last.raw:
             return False
-        # Unless the store was replaced, the version goes down only if the document or some of its keys are deleted. So
-        # new content at a lower version means that the store has lost the last version.
+        # If the active version has a key or a value that the last version lacked, the store has lost the last version.
+        # In an intact store, the version goes down only through a deletion, and a deletion adds no content.
         if not active.raw.items() <= last.raw.items():
             return True
         try:

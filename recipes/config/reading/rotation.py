@@ -19,7 +19,10 @@ from recipes.config.reading.loader import Invalid, LoadedConfig, Loader
 from recipes.config.secrets.secret_files import Contents, FileField, Reading, Stamp
 
 POLL_SECONDS = 1.0
-"""How often the files are checked. A change must be seen by two checks, so that a half-written file is ignored."""
+"""How often the files are checked.
+
+A change is used only after two consecutive checks have seen it, so that a half-written file is ignored.
+"""
 
 
 class Rotation(Generic[Model]):

@@ -63,12 +63,13 @@ def own_secrets_in(
         return any(has_field(document, leaf.path) for document in documents or ())
 
     def is_stored(text: str) -> bool:
-        # A part of a stored text counts too, because a validator may strip or split it. The slash is ignored, because
-        # pydantic appends one to a URL without a path.
+        # A substring of a stored text also counts as stored, because a validator may strip or split the text. A
+        # trailing slash is ignored, because pydantic appends one to a URL without a path.
         return text in stored or text.rstrip("/") in joined
 
     def is_from_outside(leaf: Leaf, text: str) -> bool:
-        # A secret that is hard-coded in the program does not count, unless it equals an environment variable.
+        # A secret is from outside if a settings class or a validator supplied it, or if it equals an environment
+        # variable's value. Any other secret is hard-coded in the program.
         is_from_validator = documents is not None and (leaf.is_set or has_input(leaf))
         return leaf.is_in_settings or is_from_validator or text in variables()
 

@@ -249,7 +249,8 @@ class _Secrets:
     def scrub(self, message: str) -> str:
         """Return a message without secret values."""
         place, _, text = message.partition(": ")
-        # Notes on ambiguous YAML scalars also show the value in other notations, so the whole note is replaced.
+        # If the message is a note about a secret that is an ambiguous YAML scalar, replace the whole note. Masking the
+        # secret is not enough, because such a note also shows the value in other notations.
         if " YAML 1.1 " in text or " is read as " in text:
             hidden = (".".join(path) + "." for path in self._places)
             if f"{place}.".startswith(tuple(hidden)):

@@ -127,7 +127,8 @@ class SecretFiles:
         """Return the current contents of the files."""
         stamp = self._stamp()
         reading = self._last
-        # Read again after a failure even if no file has changed, because the cause may lie outside the files.
+        # If the last read failed, read the files again even if none has changed, because the cause of the failure may
+        # lie outside the files.
         if stamp != reading.stamp or reading.unreadable:
             inputs = {kind: from_files(kind) for kind in self._classes}
             contents = {FileField(kind, name): one[name] for kind, (one, _) in inputs.items() for name in one}
@@ -141,7 +142,7 @@ class SecretFiles:
         return texts_in([*self._last.contents.values(), *(self.accepted or {}).values()])
 
     def locate(self, model: object, plain: Json) -> None:
-        """Record the pydantic-settings instances in the settings in use, and the data ``plain`` that they came from."""
+        """Record the pydantic-settings instances within ``model``, and the data ``plain`` that they were built from."""
         places = [place for place in _places_in(model, (), None, ()) if place.kind in self._classes]
         self._in_use = _InUse(places, plain, self.accepted or {})
 
@@ -213,7 +214,8 @@ class SecretFiles:
                     # A dangling symlink is skipped, so the caller sees it as a missing file.
                     with suppress(OSError):
                         found = os.stat(path)
-                        # On Windows, `st_ctime` is the time at which the file was created.
+                        # Record the attributes that reveal a change of the file. On Windows, `st_ctime` is the creation
+                        # time, so it does not reveal a later write.
                         files.add((path, found.st_ino, found.st_mtime_ns, found.st_ctime_ns, found.st_size))
         return frozenset(files)
 
@@ -246,7 +248,8 @@ def _is_constant_default(plain: Json, place: _Place) -> bool:
 def _is_created_from_input(plain: Json, place: _Place) -> bool:
     """Return whether the files' contents can be passed to an instance as input.
 
-    They cannot if a custom default factory creates the instance, because the input would replace that factory's result.
+    That is impossible if a custom default factory creates the instance, because the input would replace that factory's
+    result.
     """
     return has_field(plain, place.path) or place.factory is place.kind
 

@@ -92,7 +92,8 @@ def _tolerant(source: Any, broken: set[str]) -> object:
     """Make a source of secret files skip the fields whose files are broken, and add their names to ``broken``."""
 
     def attempt(method: str, name: str, *arguments: object) -> Any:
-        # A source or its parser can raise any exception. Its text is dropped, because it may quote the secret.
+        # Treat any exception from the source or its parser as a broken file. Discard the exception's message, because
+        # the message may quote the secret.
         with suppress(Exception):
             return getattr(type(source), method)(source, *arguments)
         broken.add(name)
@@ -166,7 +167,8 @@ def has_valid_environment(adapter: pydantic.TypeAdapter[Any]) -> bool:
             # Ignore missing fields and errors of the whole model, because a document may resolve those.
             return {line["loc"] for line in error.errors() if line["loc"] and line["type"] != "missing"}
         except Exception as error:
-            # A settings source or a validator can raise any exception.
+            # A settings source or a validator can raise any exception. Such an exception has no field location, so
+            # identify it by its type.
             return {type(error)}
         return set()
 
@@ -225,8 +227,8 @@ def _input_of(kind: type, arguments: Mapping[str, object], change: _Change = lis
     try:
         _create(_stopping_subclass(kind), arguments, change)
     except Exception as error:
-        # `_StoppedError` carries the input. Any other error means that a source rejects these arguments, or that a
-        # source is broken. Every validation reports a broken source anyway.
+        # Return the input that `_StoppedError` carries. For any other error, return None: a source has either rejected
+        # these arguments or is broken. A broken source need not be reported here, because every validation reports it.
         return error.args[0] if isinstance(error, _StoppedError) else None
     return None
 

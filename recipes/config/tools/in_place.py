@@ -54,8 +54,8 @@ def edit_in_place(stored: str, wanted: str, format: DocumentFormat) -> str | Non
     """
     new = read_document(wanted, format)
     text = stored
-    # An edit can make the text invalid, for example by removing an anchor while an alias remains. The result is then
-    # None.
+    # Return None if an edit makes the text unparsable, for example by removing a YAML anchor that an alias still refers
+    # to.
     with suppress(ValueError):
         if _is_reordered(read_document(stored, format), new, format):
             return None

@@ -24,7 +24,8 @@ _TOML_TOKEN = re.compile(
             r'"(?:[^"\\]|\\.)*+"',
             r"'[^']*'",
             r"[\[\]{},=]",
-            # This matches a bare word or value. In a date with a time, a space may separate the two.
+            # This pattern matches an unquoted key or value. Its optional first part allows the space in a date-time, as
+            # in `2024-01-31 12:00:00`.
             r"""(?:\d{4}-\d\d-\d\d (?=\d\d:))?[^\s\[\]{},="'#]+""",
         )
     ),
@@ -119,7 +120,8 @@ def _inline_value(tokens: deque[re.Match[str]], format: DocumentFormat) -> Node:
         if tokens[0][0] == ",":
             tokens.popleft()
     node.end = tokens.popleft().end()
-    # With dotted names, a field of an inline table has no single position. Such a table is replaced as a whole.
+    # If an inline table uses dotted names, one field may be spread over several assignments. Mark such a table as a
+    # plain value, so that an edit replaces the whole table.
     node.kind = "value" if has_dotted_names else "flow"
     return node
 

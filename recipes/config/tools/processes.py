@@ -185,10 +185,10 @@ def _join(processes: Sequence[Process], key: str, reports: Sequence[Report]) -> 
         by_process[report.process].append(report)
     for process in processes:
         own = process.report
-        # Match by process alone if a reader ID is missing, as in an older record, or in a rejection without a record.
+        # Select the reports that have this process's reader ID. If either report lacks a reader ID, match by process
+        # alone. The ID is missing from older records, and from a rejection that has no record.
         same = [one for one in by_process[own.process] if one.reader == own.reader or not (one.reader and own.reader)]
         if same:
-            # Choose the record that was created closest in time to the process's own record. A process creates all of
-            # its records when it starts, so their creation time tells them from those of an earlier process with the
-            # same PID.
+            # Choose the record that was created closest in time to `own`. A process creates all of its records at
+            # startup, so the creation time distinguishes them from the records of an earlier process with the same PID.
             process.reports[key] = min(same, key=lambda one: abs(one.created - own.created))

@@ -121,7 +121,10 @@ class SchemaEditor:
         return plain
 
     def check_replacement(self, plain: Json, stored: Json) -> None:
-        """Refuse a whole document that resets one of the program's values, as :meth:`set` refuses such an edit."""
+        """Raise ``ValueError`` if a new document would lose a value that so far comes from the program's defaults.
+
+        :meth:`set` applies the same rule to an edit of individual fields.
+        """
         documents = (self._as_read(stored), self._merged(self._as_read(plain) or {}), self.inherited)
         old, new, inherited = map(FieldType.of(self.schema).with_main_names, documents)
         if names := ", ".join(map(".".join, omitted_presets(self.schema, old, new, inherited))):

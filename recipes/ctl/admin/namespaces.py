@@ -63,7 +63,7 @@ def listed(
                     for hint in [] if found else await _hints(client, kind, name):
                         invocation.eprint(hint)
         except (RecipeError, TimeoutError) as error:
-            # The hints are optional, and the list is correct without them.
+            # Only log a failure to read the hints, because the list is correct without them.
             logger.debug("failed to read the hints for a list: %r", error)
         return found
 

@@ -114,7 +114,7 @@ def _row(name: str, state: QueueState, results: TaskResults, *, is_terminal: boo
     for cause in causes(name, state):
         separator = " " if cause.name == "paused" else ": "
         described.append(cause.name + (separator + cause.detail if cause.detail else ""))
-    # Show "retrying" only on a terminal, because scripts may rely on the state "ok".
+    # Replace the state "ok" with "retrying" only on a terminal, because scripts may expect "ok" for such a queue.
     if is_terminal and state.retrying and not described:
         described = ["retrying"]
     if state.retries.error and not state.is_failing:

@@ -29,7 +29,8 @@ async def form_again(route: Route, ctx: RequestContext, error: RequestError | Re
     try:
         return replace(await route.show(ctx), problem=problem, status=failure.status)
     except (RequestError, RecipeError):
-        # The form's own page cannot be shown either. The first error is the one that the user needs to know.
+        # Rendering the form's own page has failed too. Return the error page of the failed action, because the user
+        # needs to see the action's error and not this second error.
         return retry
 
 

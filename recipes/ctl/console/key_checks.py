@@ -81,8 +81,8 @@ class KeyChecks:
         """Return the reasons why programs may not accept a value."""
         store = self._store
         is_document = store is not None and not store.is_tree
-        # Any key without a file extension has the default format "json". So require valid JSON only if the old value
-        # was JSON too.
+        # Decide whether the new value is expected to parse in `self.format`. "json" is also the default for any key
+        # without a file extension, so expect JSON only if the old value was JSON too.
         has_format = self.format != "json" or values.show(old or b"", self._key).kind == "JSON"
         if is_document or (has_format and as_text(new) is not None):
             try:

@@ -75,8 +75,9 @@ async def follow(
         retry.reset()
         took = now() - began
         await asyncio.sleep(min(DELAY_SECONDS_MAX, max(DELAY_SECONDS, took * DELAY_FACTOR)))
-        # A page that does not need the cluster shows the cluster's state itself. Refresh such a page as soon as the
-        # cluster may have lost its leader.
+        # Choose the event that ends the wait early. A page with `needs_cluster=False` displays the cluster's health, so
+        # refresh that page as soon as `in_doubt` signals a possible loss of the leader. If `in_doubt` was already set,
+        # or for any other page, only an outage ends the wait early.
         alarm = outage if needs_cluster or was_in_doubt else ctx.monitor.in_doubt
         await _changed(ctx, page, since, alarm)
         if outage.is_set():

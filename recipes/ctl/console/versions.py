@@ -91,7 +91,8 @@ async def read_versions(client: Client, key: bytes, *, revision: int, limit: int
 async def readable_revision(client: Client, key: bytes, revision: int) -> int:
     """Return a revision at which a key can be read as it was at ``revision``.
 
-    A compaction keeps the version that is current at its own revision, however long ago that version was written.
+    If ``revision`` is compacted, the result is the oldest remaining revision, provided that the key had not changed by
+    then. A compaction keeps each key's current version, however long ago that version was written.
 
     Raises:
         CompactedError: That version is gone.

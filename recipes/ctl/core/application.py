@@ -43,7 +43,8 @@ def connected(invocation: Invocation, work: Callable[[Client], Coroutine[None, N
     except (RecipeError, LookupError) as error:
         raise CommandError(EXIT_ERROR, str(error.args[0] if isinstance(error, LookupError) else error)) from None
     except UnicodeEncodeError:
-        # This is a subclass of ValueError, but `dispatch` has a better message for it.
+        # Re-raise this subclass of ValueError so that the next clause does not catch it. `dispatch` reports it with a
+        # better message.
         raise
     except ValueError as error:
         raise bad_args(str(error)) from None

@@ -58,7 +58,8 @@ def unquote(literal: bytes) -> bytes:
     if re.fullmatch(rb"`[^`]*`", literal):
         return literal[1:-1].replace(b"\r", b"")
     if re.fullmatch(rb'"(?:[^"\\\n]|%b)*+"' % _ESCAPE, literal):
-        # An escape is invalid if it names a surrogate or a number beyond the Unicode range.
+        # An escape that names a surrogate or a number beyond the Unicode range raises UnicodeError. Fall through to the
+        # "invalid syntax" error in that case.
         with suppress(UnicodeError):
             return re.sub(_ESCAPE, _unescape, literal[1:-1])
     raise ValueError("invalid syntax")

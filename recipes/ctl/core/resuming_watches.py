@@ -90,7 +90,8 @@ class ResumingWatches:
         """Refresh the token if a watch's rejection calls for it. Return whether to retry the watch."""
         if reason.endswith(PermissionDeniedError.message) and self._creating and self._creating[0] not in self._denied:
             self._denied.add(self._creating[0])
-            # Treat a watch's first denial as an invalid token, because etcd 3.5.1 reports both as "permission denied".
+            # Treat a watch's first denial as an invalid token, so that the client logs in again. etcd 3.5.1 reports an
+            # invalid token as "permission denied".
             reason = InvalidAuthTokenError.message
         return self._client.log_in_again(reason)
 

@@ -39,7 +39,8 @@ def restore_locale() -> None:
         with open("/proc/self/environ", "rb", buffering=0) as file:
             original = [entry for entry in file.readall().split(b"\0") if entry.startswith(b"LC_CTYPE=")]
     except OSError:
-        # Without /proc, there is no way to tell the user's value from the one that Python has set.
+        # Leave LC_CTYPE as it is. Without /proc, the user's original value cannot be distinguished from a value that
+        # Python has set.
         return
     if original:
         os.environ["LC_CTYPE"] = os.fsdecode(original[0].partition(b"=")[2])

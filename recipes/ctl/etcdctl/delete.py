@@ -37,8 +37,8 @@ def delete_request(args: Sequence[bytes], flags: FlagSet) -> rpc_pb2.DeleteRange
         raise bad_args("`--prefix` and `--from-key` cannot be set at the same time, choose one")
     if len(args) > 1 and (prefix or from_key):
         raise bad_args("too many arguments, only accept one argument when `--prefix` or `--from-key` is set")
-    # These two errors usually come from a mistake in a script, so they deliberately do not suggest a command that would
-    # delete more keys.
+    # Reject an empty prefix, and a range end without --range. Both usually come from a mistake in a script, so the
+    # error messages deliberately do not suggest a command that would delete more keys.
     if prefix and not args[0]:
         raise bad_args(
             "the prefix is empty, so nothing was deleted: name a prefix, or check the variable that holds it"

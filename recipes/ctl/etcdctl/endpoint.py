@@ -67,7 +67,8 @@ def _health(invocation: Invocation, client: Client) -> Health:
     try:
         client.authenticate()
         started = time.perf_counter_ns()
-        # A denied read also shows that the member is healthy, because it went through consensus.
+        # Ignore "permission denied". Even a denied read has gone through consensus, which shows that the member is
+        # healthy.
         with IfPermitted(CallError):
             client.call("KV/Range", rpc_pb2.RangeRequest(key=b"health"), rpc_pb2.RangeResponse, invocation.timeout)
         took = time.perf_counter_ns() - started
@@ -157,8 +158,8 @@ def _warn_of_history(invocation: Invocation, status: rpc_pb2.StatusResponse, met
         try:
             invocation.client().call("KV/Range", request, rpc_pb2.RangeResponse, invocation.timeout)
         except CallError:
-            # Either the revision is compacted, or this user may not check it. Neither is a reason to warn or to fail
-            # the command.
+            # Return without a warning. The read fails if the revision is compacted, which shows that compaction works,
+            # or if this user may not read the key.
             return
         invocation.eprint(f"Warning: {space.NEVER_COMPACTED}. {space.COMPACTION_ADVICE}")
 

@@ -61,7 +61,7 @@ def read_metrics(
                 with connection.getresponse() as response:
                     text = response.read(METRICS_BYTES_MAX).decode("utf-8", "replace") if response.status == 200 else ""
     except (OSError, HTTPException) as error:
-        # The request fails on a port or a proxy that serves only gRPC.
+        # Only log the failure, because an HTTP request is expected to fail on a port or a proxy that serves only gRPC.
         logger.debug("could not read the certificate expiry of %s: %s", endpoint, error)
     return shown, text
 

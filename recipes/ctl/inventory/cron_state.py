@@ -69,7 +69,8 @@ def job_state(
         next_time = times.next(from_timestamp(now))
         expected = times.next(from_timestamp(max(declaration.since, last_time or 0))).timestamp()
     except (ValueError, OverflowError, OSError):
-        # The times cannot be computed if the job's time zone has no name, or if this machine does not know that zone.
+        # Return the state without a next run time. The schedule cannot be evaluated if the job's time zone has no name,
+        # or if this machine does not know that zone.
         return JobState(ACTIVE if worker_lists or name == ITERATORS else NO_WORKER, declaration)
     is_overdue = expected + declaration.late < now
     # A process that iterates over the job is not listed as a worker. So assume that such a process is alive, unless a

@@ -71,7 +71,8 @@ def group_state(
     def age(revision: int) -> float:
         return max(0.0, now - written.get(revision, now))
 
-    # Look only at the shards with old messages, so that the healthy members' shards do not hide a member that hangs.
+    # Consider only the shards whose oldest message has waited for at least STALLED_SECONDS. Otherwise the progress of
+    # healthy members on their shards would hide a member that hangs.
     behind = [shard for shard in shards if age(shard.lag.oldest) >= STALLED_SECONDS]
     due = [shard for shard in behind if now - shard.retry_at >= STALLED_SECONDS]
     if is_paused:
@@ -100,8 +101,8 @@ def shard_backlogs(records: Mapping[Shard, ShardRecord], lags: Mapping[Shard, La
     found: dict[str, list[ShardBacklog]] = {shard.group: [] for shard in lags}
     for shard, lag in lags.items():
         progress, committed = records[shard]
-        # Include a shard with a failing or running message even if it has no lag. Its owner keeps that message in
-        # memory after retention has deleted it.
+        # Include a shard with a failing or running message even if the shard has no lag. Retention may have deleted the
+        # message from the topic while the shard's owner still holds the message in memory.
         if lag.messages or progress.tries or progress.long_call is not None:
             retry_at = max(progress.due.values(), default=0.0)
             found[shard.group].append(ShardBacklog(lag, committed, bool(progress.tries), retry_at, progress.long_call))

@@ -186,8 +186,8 @@ def _cron_jobs(catalog: Catalog, now: float) -> _Samples:
         yield "timetable_last_run_failed", labels, alerts.is_in_use and statistics.last_run_failed(job)
         if taken := [run.due for run in statistics.outcomes(job) if run.state != MISSED]:
             yield "timetable_last_run_timestamp_seconds", labels, taken[-1]
-        # Export the longest gap only for a job that should raise alerts. An alerting rule compares the gap with the age
-        # of the last run, and so cannot fire without the gap.
+        # Export the longest gap between runs only for a job that should raise alerts. The alerting rule compares this
+        # gap with the age of the last run, so omitting the metric silences the rule for the other jobs.
         may_alert = alerts.is_in_use or alerts.overdue_seconds > 0
         if may_alert and (gap := statistics.longest_gap(job)):
             yield "timetable_longest_gap_seconds", labels, gap

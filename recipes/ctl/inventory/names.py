@@ -36,6 +36,9 @@ async def names_below(client: Client, root: str) -> list[str]:
 
 
 async def is_unknown_queue(client: Client, name: str) -> bool:
-    """Return whether a queue has no keys, as after a typing error. False if the user may not read all of them."""
+    """Return whether a queue has no keys, which suggests a mistyped name.
+
+    The result is False if the user may not read all of the queue's keys.
+    """
     found = await if_permitted(client.range(queue_base(name), prefix=True, limit=1, keys_only=True), None)
     return found is not None and found.first is None

@@ -77,7 +77,8 @@ def _observation(queue: Resource, now: float) -> Observation:
     had_consumer = now - queue.consumer_seen_at < BETWEEN_ITEMS_SECONDS
     return Observation(
         queue.backlog,
-        # Judge an outdated backlog as of the time that it was read, because its oldest job may have started since.
+        # If the backlog is stale, measure waiting times up to the moment at which the backlog was read. The oldest job
+        # may have started since then.
         at=queue.backlog.read_at if queue.is_stale else now,
         # A worker's inbox always counts as having a consumer, because its jobs are meant to wait for that one worker.
         has_consumer=has_keys or had_consumer or queue.is_inbox,

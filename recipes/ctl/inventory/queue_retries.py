@@ -105,9 +105,9 @@ async def _from_delayed_keys(store: QueueStore, not_due: str, dead: Sequence[Tri
         if not (page.more and retries and listed < KEYS_MAX):
             break
         start = page[-1].key + "\0"
-    # Find the latest failure by reading the records at both ends, because the keys are sorted by due time and not by
-    # failure time. That failure is among the first keys if the jobs have different backoffs, and among the last keys if
-    # they all have the same backoff.
+    # To find the latest failure, read the records of the first keys and the last keys. The keys are sorted by due time
+    # and not by failure time. The latest failure is among the first keys if the jobs have different backoffs, and among
+    # the last keys if all jobs have the same backoff.
     ends = {*moved[: PAGE_KEYS // 2], *moved[-PAGE_KEYS // 2 :]}
     failed |= await _failed_among(store, sorted(ends - failed.keys()))
     waiting = sum(key >= not_due for key in moved)

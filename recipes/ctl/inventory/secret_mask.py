@@ -144,7 +144,8 @@ async def _with_markers(client: Client, owners: list[str], revision: int) -> lis
     try:
         result = await client.txn(then=probes)
     except ClientError as error:
-        # INVALID_ARGUMENT means that the server has a lower --max-txn-ops than this txn needs.
+        # Return all candidates if the txn is denied or has too many operations. The server responds with
+        # INVALID_ARGUMENT if the txn exceeds its --max-txn-ops.
         if error.code not in (Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT):
             raise
         return owners

@@ -18,19 +18,23 @@ from recipes.config.tools.processes import ProcessList
 from recipes.errors import ConfigInvalidError
 
 PROGRAM_VALUE = "<value in the program>"
-"""Stands for a value of a program that is unknown here, because it may be secret or differs between processes."""
+"""The placeholder for a default that the program declares, but whose value the tools do not know.
+
+The value is unknown if it may be a secret, or if it differs between processes.
+"""
 
 
 async def check_document(store: CommandStore, old: ConfigVersion | None, document: str) -> None:
     """Refuse a whole document that would destroy settings by accident. The store must have a snapshot.
 
     Raises:
-        ConfigInvalidError: It has a placeholder, is empty, or would reset the values that a program declares.
+        ConfigInvalidError: The document has a placeholder, is empty, or would reset values that a program declares.
     """
     try:
         plain = read_document(document.removeprefix(BOM), store.format)
     except ValueError:
-        # Do not report the parse error here, because only some callers refuse a document that cannot be parsed.
+        # If the document cannot be parsed, only check that it is not empty. Leave the parse error to the caller,
+        # because some callers accept such a document.
         check_not_emptied(old, document)
         return
     check_values(store, {(): plain})

@@ -42,7 +42,7 @@ class ProgramStartError(CommandError):
         self.reason = os.strerror(number).lower()
         code = EXIT_NOT_FOUND if number == errno.ENOENT else EXIT_NOT_EXECUTABLE
         hint = ""
-        # If the file exists, ENOENT means that the interpreter in its first line is missing.
+        # ENOENT for a file that exists means that the interpreter named in the file's shebang line is missing.
         lacks_interpreter = number == errno.ENOENT and os.sep in program and os.path.isfile(program)
         if number == errno.ENOEXEC or lacks_interpreter:
             hint = "; a script must start with a line such as #!/bin/sh, without BOM or CR"
@@ -195,7 +195,8 @@ class Child:
         self._cut_off = cut_off
         if self._timer is not None:
             self._timer.cancel()
-        # Remove the callback, because a claim such as a shard's can outlive any number of programs.
+        # Remove this program's callback from the claim's `lost` event. A long-lived claim, such as a shard's, would
+        # otherwise accumulate one callback for every program that it runs.
         if self._held is not None:
             self._held.lost.remove_callback(self._lose)
         self.started.set()

@@ -122,8 +122,9 @@ class JobControl:
         handler = signal.signal(number, signal.SIG_DFL)
         os.kill(target, number)
         signal.signal(number, handler)
-        # Give the terminal back to the program only if the program was suspended first (`target` is 0). Otherwise the
-        # notification that the program has stopped is still pending, and would look like another Ctrl-Z.
+        # Give the terminal back to the program only if `target` is 0, which means that the program was suspended before
+        # kvctl. Otherwise kvctl has yet to receive the notification that the program has stopped. With the program in
+        # the foreground, kvctl would mistake that notification for another Ctrl-Z.
         if target == 0:
             self._to_foreground(self._foreground_group)
         self._forward(signal.SIGCONT, True)

@@ -103,7 +103,8 @@ class WatchdogLink:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
             except (ProcessLookupError, ChildProcessError):
-                # If kvctl inherited an ignored SIGCHLD, the kernel has already reaped the watchdog.
+                # The watchdog is already gone. If kvctl was started with SIGCHLD ignored, the kernel reaps the watchdog
+                # automatically.
                 return
 
     def close(self) -> None:
@@ -217,7 +218,8 @@ class ProcessTree:
         Raises:
             OSError: The program cannot be started.
         """
-        # Set this process's own PATH, because posix_spawnp searches it and not the one in `environ`.
+        # Copy the program's PATH into this process's environment, because posix_spawnp searches the PATH of the calling
+        # process and not the PATH in `environ`.
         os.putenv("PATH", environ.get(b"PATH", os.defpath))
         return cls(
             os.posix_spawnp(
@@ -275,7 +277,8 @@ class ProcessTree:
         while more := {pid for pid, (parent, group) in table.items() if parent in found or group in self._groups}:
             found |= more
             groups = {table.pop(pid)[1] for pid in more}
-            # Skip a group whose leader is an unrelated process.
+            # Skip a group whose leader is still in `table`. The program's processes are removed from `table` as they
+            # are found, so such a leader is an unrelated process.
             self._groups |= {group for group in groups if group > 1 and group not in table}
 
 

@@ -230,7 +230,8 @@ class ProgramSupervisor:
         if number == self._program_signal or (number == SIGQUIT and self._program_signal):
             number = signal.SIGTERM
         for child in self._programs():
-            # Only forward Ctrl-C, without a SIGKILL later, because many programs keep running after it.
+            # On Ctrl-C, forward SIGINT but do not schedule a SIGKILL, because many programs handle SIGINT and keep
+            # running.
             if number == signal.SIGINT:
                 child.stopped = True
                 child.send_signal(number, to_group=True)

@@ -180,7 +180,8 @@ async def _from_loss(invocation: Invocation, client: Client, newest: int) -> Und
     else:
         async with aclosing(_losses(invocation, client, newest, overwrites=flags.on("last-change"))) as losses:
             loss = await anext(losses, None)
-        # Read that revision again, because the search omits the keys that the same txn overwrote.
+        # Without --last-change, the search above returned only deletions. Read the revision again to include the keys
+        # that the same txn overwrote.
         if loss is not None and not flags.on("last-change"):
             (loss,) = await read_losses(client, invocation.args[0], loss.revision, loss.revision)
     if loss is None:

@@ -136,15 +136,15 @@ class _Registrar:
             host = await next_host(self._client, host, first)
             address = join_host_port(host, port)
             self._probe = self._probe_at(address)
-            # An unhealthy instance is not registered, so the update may time out. The new address is still registered
-            # when the health check passes.
+            # Ignore a timeout. The update waits until the record is stored, which does not happen while the instance is
+            # unhealthy. The new address will be registered once the health check passes.
             with suppress(TimeoutError):
                 await self._registration.update(address=address, timeout=ADDRESS_POLL_SECONDS)
 
     async def drain(self, seconds: float) -> None:
         """Mark the instance as draining, and wait for callers to notice."""
-        # Drain even if the first put has not been confirmed, because callers can see the record before the put's
-        # response arrives.
+        # Drain if the instance has been registered, or if it merely has a session. With a session, the first put may be
+        # in flight, and callers can see the record before the put's response arrives.
         if self._registration.registrations > 0 or self._registration.session is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):

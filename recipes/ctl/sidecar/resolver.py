@@ -83,7 +83,8 @@ class HostResolver:
                     found = await _look_up(host)
                 logged = ""
             except (OSError, ValueError) as error:
-                # A ValueError means that the host name is invalid.
+                # Drop the known addresses only if the resolver says that the host has no address. Keep them after any
+                # other error, including the ValueError for an invalid host name.
                 if isinstance(error, socket.gaierror) and error.errno in _NO_ADDRESS:
                     found = []
                 outcome = "keeping its last known addresses" if found else "skipping it"

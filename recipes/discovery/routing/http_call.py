@@ -94,8 +94,8 @@ def find_target(address: str, scheme: str, port: int | None) -> Target:
     if registered.scheme not in TLS_SCHEMES | PLAIN_SCHEMES:
         raise ValueError("expected the scheme http or https, or none")
     if port == _default_port(scheme):
-        # Treat an explicit default port as no port. httpx drops it before a transport sees it, and all libraries should
-        # behave alike.
+        # Treat an explicit default port, such as 80 for http, as no port. httpx removes such a port from the URL before
+        # the transport gets the request, and the other HTTP libraries should be routed in the same way.
         port = None
     if port and registered.port and port != registered.port:
         return Target(scheme, registered.hostname, port, is_registered=False)

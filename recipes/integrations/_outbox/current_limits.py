@@ -42,7 +42,7 @@ class CurrentLimits:
         self._recorded = {}
 
     async def of(self, topic: str, written: TopicLimits, created_ms: int) -> TopicLimits:
-        """Return the limits for a row, given those of its writer. Only a row that has waited needs a request."""
+        """Return the limits for a row, given its writer's limits. Only an old row needs a read of the store."""
         if created_ms > self._fresh_after_ms:
             return written
         if topic not in self._recorded:
@@ -68,8 +68,8 @@ def _widest(own: TopicLimits, other: TopicLimits) -> TopicLimits:
         _higher(own.keep_seconds, other.keep_seconds),
         own.prefix,
     )
-    # The default message count never deletes unhandled messages, whereas a declared count does. So if either side has
-    # the default, do not replace it with a declared count.
+    # If either side uses the default message count and the result would have a declared count, remove the count limit.
+    # A declared count deletes unhandled messages, which the default count never does.
     if (_has_default_count(own) or _has_default_count(other)) and not _has_default_count(widest):
         widest = widest._replace(keep_messages=None)
     return other if widest._replace(prefix=other.prefix) == other else widest

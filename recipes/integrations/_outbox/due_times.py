@@ -59,8 +59,9 @@ class DueTimes:
         after = await servers_now(self._client)
         least = before - database_now - ROUNDING_SECONDS
         most = after - database_now + ROUNDING_SECONDS
-        # Keep the clock offset until a measurement contradicts it. Delayed jobs run in the order of their due times, so
-        # an offset that followed each query's jitter would let one batch overtake the previous one.
+        # Change the clock offset only if it lies outside the range that this measurement allows. Delayed jobs run in
+        # the order of their due times, so an offset that followed each query's jitter would let one batch overtake the
+        # previous one.
         if not least <= self._servers_ahead <= most:
             self._servers_ahead = after - database_now
         self._is_measured = True

@@ -62,12 +62,12 @@ class KeyChoice:
             return None
         released = OutboxKeys.of(self._name, released_identity)
         reads = [_count_relay_keys(released), _count_relay_keys(preferred)]
-        # If the name includes a schema, count the keys of all other identities too. For a name without a schema, other
-        # identities belong to the tables of other tenants.
+        # If the name includes a schema, also check that no other table identity has keys under this name. Skip that
+        # check for a name without a schema, where other identities belong to the tables of other tenants.
         if "." in self._name:
             base = f"{outbox_base(self._name)}/"
-            # The second range ends at the key of the store's id, which sorts after all identities because those are
-            # hexadecimal.
+            # Count the keys before and after those of `released_identity`. The second range ends at the key of the
+            # store's id, which sorts after all identities because identities are hexadecimal.
             reads += [
                 Get(base, range_end=released.election, count_only=True),
                 Get(f"{base}{released_identity}0", range_end=released.store_id, count_only=True),

@@ -107,8 +107,9 @@ class SearchPathCheck:
         )
         if relays_oid == table.oid:
             self._checked_oid = table.oid
-        # Raise only if the new connection can see the caller's table. It cannot if a test has created its tables inside
-        # a transaction that is still open. Such a table is checked again at the next insert.
+        # The caller and the relay resolve the name differently. Raise only if the caller's table is committed. A test
+        # may have created its tables in a transaction that is still open, so the new connection cannot see them. Such a
+        # table is checked again at the next insert.
         elif is_committed:
             raise SetupError(
                 f"the search_path of this transaction leads to the table {table.schema}.{self._name}, which the "

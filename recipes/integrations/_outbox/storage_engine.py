@@ -27,7 +27,7 @@ class StorageEngineCheck:
         if (database, table) in self._checked:
             return
         found = query()
-        # The table does not exist. The caller's write will report that.
+        # Skip the check if the table does not exist. The caller's write will report the missing table.
         if found is None:
             return
         self._checked.add((database, table))

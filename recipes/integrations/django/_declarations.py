@@ -19,11 +19,12 @@ def declared_service(candidate: object) -> Service | None:
     Raises:
         ValueError: The backend does not list its queues.
     """
-    # Use the alias instead of `isinstance`, because Django's `default_task_backend` is a proxy.
+    # Identify the backend by its alias. `isinstance` would fail for Django's `default_task_backend`, which is a proxy
+    # object.
     alias = getattr(candidate, "alias", None)
     if not isinstance(alias, str):
-        # Return before reading Django's settings. They may not be configured, and the resulting error would hide that
-        # the user has mistyped the object's name.
+        # An object without an alias is not a backend, so return without reading Django's settings. The settings may not
+        # be configured, and that error would hide the real mistake: a mistyped object name.
         return None
     backend = backends[alias] if alias in backends.settings else None
     if not isinstance(backend, TaskBackend):

@@ -82,8 +82,8 @@ class EngineFunction:
             NoEngineError: The function has none yet.
         """
         engine = self._call()
-        # In a forked child, replace the engine's connection pool. The parent may have used this engine directly,
-        # without calling the engine function.
+        # `is_parent` is true if this object was created before a fork. Replace the engine's inherited connection pool
+        # in that case, because the parent may have used this engine directly, without calling the engine function.
         if self._origin.is_parent:
             replace_inherited_pool(engine)
         previous = self._latest
@@ -149,7 +149,8 @@ class EngineFunction:
                 "create the engine in this process, for example by calling the application's factory",
             )
         engine = self._check(result)
-        # Each connection pool has its own dialect object, so comparing dialects shows whether two engines share a pool.
+        # If the engine is new, call the function again to check that it does not create a connection pool at each call.
+        # Two engines share a pool if they have the same dialect object, because each pool has its own.
         is_known = self._latest is not None and engine.dialect is self._latest.dialect
         if not is_known and self._check(self._function()).dialect is not engine.dialect:
             raise ValueError(

@@ -35,7 +35,7 @@ _watches: WeakKeyDictionary[Session, _Watch] = WeakKeyDictionary()
 @event.listens_for(Session, "after_commit")
 def _note_commit(session: Session) -> None:
     """Listen to all sessions, because the commit precedes the outbox's first sight of one."""
-    # SQLAlchemy also fires this event when a savepoint is released, which is not a commit.
+    # Ignore the release of a savepoint. SQLAlchemy fires this event for that too, although nothing is committed.
     if not session.in_nested_transaction():
         _unchanged_since_commit.add(session)
 

@@ -49,7 +49,8 @@ class BindChooser:
             ) from error
         binds = binds_of(session)
         is_routed = table in binds or default not in (None, session.bind)
-        # With a two-phase commit any connection will do, because the commit is atomic across all of them.
+        # Use the default bind if the session has no other binds, routes this table itself, or uses a two-phase commit.
+        # A two-phase commit is atomic across all connections, so any connection will do.
         if not binds or is_routed or session.twophase:
             return default or self._binding.engine
 
@@ -58,8 +59,8 @@ class BindChooser:
         candidates = {bind for bind in configured if location_of(bind, table) == location} or configured & {default}
         transaction = session.get_transaction()
         changed = changed_binds(session)
-        # This was called from a listener during a flush. The listener may have just changed an object, so collect the
-        # changes again.
+        # If an event listener is calling during a flush and no candidate has changes yet, collect the changes again.
+        # The listener may have just changed an object.
         if session._flushing and not candidates & changed:
             note_changes(session)
             changed = changed_binds(session)

@@ -37,8 +37,8 @@ class ClosingProtocol(WebSocketProtocol13):
             del vars(handler)["open"]
 
     async def _receive_frame_loop(self) -> None:
-        # Keep Tornado's rule that `on_close` is skipped if `open` has raised, because `on_close` may rely on what
-        # `open` sets up.
+        # If `open` has raised, mark `on_close` as already called, so that it is skipped, as with Tornado's own
+        # protocol. `on_close` may rely on state that `open` sets up.
         if self._has_failed and isinstance(self.handler, WebSocketHandler):
             self.handler._on_close_called = True
         await super()._receive_frame_loop()

@@ -100,8 +100,8 @@ class FormerNames:
             return False
         owner, _ = await self._read_run(job, last.text)
         other_owner, _ = await self._read_run(other, last.text)
-        # If both records have the same owner, they describe a single run, which an earlier rollback recorded under both
-        # names.
+        # The jobs ran side by side only if `other` has a run with a different owner. Two records with the same owner
+        # describe a single run, which an earlier rollback recorded under both names.
         return other_owner not in ("", owner)
 
     async def _read_run(self, job: str, time: str) -> tuple[str, str]:

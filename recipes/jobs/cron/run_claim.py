@@ -150,7 +150,7 @@ class RunClaim:
                 self.note_deleted()
             except ClientError as error:
                 if not is_transient(error):
-                    # Give up after a permanent error. When the session source is closed, it deletes the key or replaces
-                    # the lease.
+                    # Give up after a permanent error. The claim is still removed later: closing the session source
+                    # deletes the claim's key or replaces its lease.
                     return
                 await attempts.backoff(error)

@@ -127,8 +127,8 @@ class Candidates:
         if self._has_random_spares:
             rest = self.free[wanted : self._choices(wanted)]
             links = min(LINKS_MAX, CANDIDATES_MAX // wanted)
-            # Choose only spare candidates of the same priority, so that none is claimed while a more urgent item stays
-            # free.
+            # Choose the random spares only among the candidates with the most urgent remaining priority. Otherwise a
+            # spare could be claimed while a more urgent item stays free.
             spares = [place for place in rest if place.priority == rest[0].priority]
             chosen += sorted(random.sample(spares, min(len(spares), wanted * (links - 1))))
         else:

@@ -103,9 +103,10 @@ class ClaimTxn:
                 link = _if_free(branch.add().request_txn, key, claim, place.create_revision)
                 link.success.add().request_range.key = key
                 link.success.add(request_put={"key": claim, "value": self.name, "lease": self.lease})
-                # The nested txn writes the attempt record only if it is missing or blank: a value comparison is false
-                # for a missing key. A missing record must be created in this txn, because a full store accepts a new
-                # permanent key only together with a leased one, such as the claim.
+                # This nested txn reads an existing attempt record in its success branch, and writes a new one in its
+                # failure branch. The comparison fails if the record is blank or missing, because a value comparison is
+                # false for a missing key. A missing record must be created in the claim's txn, because a full store
+                # accepts a new permanent key only together with a leased key.
                 count = link.success.add().request_txn
                 count.compare.add(key=tries, target=Compare.VALUE, result=Compare.NOT_EQUAL, value=_BLANK_RECORD)
                 count.success.add().request_range.key = tries

@@ -46,7 +46,8 @@ class ReadyOrder:
             seen_at = self._scans[first_scan][1] if first_scan < len(self._scans) else at
             ready_ms = min(time_ms - (at - seen_at) * 1000, _enqueued_ms(place))
             if timed and timed[-1][0] == place.priority:
-                # An item cannot have become ready later than the items behind it that have the same priority.
+                # Cap the estimate at that of the next item in the queue with the same priority, because an item cannot
+                # have become ready later than the items behind it.
                 ready_ms = min(ready_ms, timed[-1][1])
             timed.append((place.priority, ready_ms, place))
         delayed = [(place.priority, place.position, place) for place in sorted(due)]

@@ -179,7 +179,8 @@ class QueueScanner:
         first, last = (self._store.place(found[end].key, 0) if found else None for end in (len(found) // 2, -1))
         if first is None or last is None or first.priority != last.priority:
             return ""
-        # Estimate the spacing of the items from the later half of the page, because an old item may linger at the head.
+        # Estimate how many revisions a page spans by doubling the span of its second half. The first half is ignored,
+        # because an old item may linger at the head of the queue.
         revisions = 2 * (last.position - first.position + 1)
         return self._store.ready_key(last.priority, last.position + REACH * revisions, "")
 

@@ -47,8 +47,8 @@ class QueueWatcher(WatchSink):
             while True:
                 session.check()
                 self._changed.clear()
-                # Clear `_is_paused` before the scan. If the scan finds that the queue was resumed, an item that arrives
-                # just after the scan must not be ignored.
+                # Clear `_is_paused` before the scan, because `on_events` ignores new items while the flag is set. If
+                # the queue was resumed, an item that arrives just after the scan would otherwise be missed.
                 self._is_paused = False
                 scan = await read()
                 self._is_paused = scan.is_paused

@@ -50,7 +50,7 @@ _queried_under: ContextVar[tuple[Block, ...]] = ContextVar("recipes_queried_unde
 """The blocks in which the current thread's call has sent a statement, before their holders were cancelled."""
 
 _pooled: dict[Block, PooledCaller] = {}
-"""The blocks on AnyIO's threads, listed here because a FastAPI dependency's context does not reach the endpoint."""
+"""The blocks on AnyIO's threads. An endpoint finds a FastAPI dependency's block here, as their contexts differ."""
 
 after_fork_in_child(_pooled.clear)
 
@@ -59,7 +59,7 @@ class Observer(Protocol):
     """Tracks what a block has done through one SQL library."""
 
     def uncommitted(self) -> str | None:
-        """Return the rest of the error message if the block has an uncommitted update, and None otherwise."""
+        """If the block has an uncommitted update, return the details for the error message. Otherwise return None."""
 
 
 class Block(EnclosingBlock):
@@ -120,8 +120,8 @@ class Block(EnclosingBlock):
         """Whether the lock is lost, or was lost when an async block ended."""
         if not self.is_open:
             return self.has_effect
-        # Do not use `held.lost`. At process exit it is set early, while the lock still protects a daemon thread's last
-        # write.
+        # Ask the contenders instead of reading `held.lost`. At process exit, `held.lost` is set early, while the lock
+        # still protects a daemon thread's last write.
         return not (self._held._given_up or all(contender.is_held for contender in self._contenders))
 
     @property
@@ -165,7 +165,7 @@ class Block(EnclosingBlock):
         return _NO_ROW.isdisjoint(kind.__name__ for kind in type(error).__mro__)
 
     def cancel_holder(self) -> None:
-        """Make the lock check for its loss now, instead of at its timer. This works only on the holder's loop."""
+        """Check for the lock's loss now, without waiting for its timer. This works only on the holder's loop."""
         self._held.lost.is_set()
 
     def refusal(self) -> SessionLostError:
@@ -228,7 +228,8 @@ def current_blocks() -> Sequence[Block]:
         caller = pooled_caller(threading.current_thread()) if task is None else pooled_caller_of(task)
         of_request = [block for block, owner in _pooled.copy().items() if owner is caller]
         blocks = list(dict.fromkeys((*blocks, *of_request)))
-    # A forked child inherits the context, but not the locks.
+    # In a forked child, drop the parent's blocks by comparing the pid. The child inherits the context, but does not
+    # hold the locks.
     return blocks and [block for block in blocks if (block.is_open or block.is_lost) and block._pid == os.getpid()]
 
 

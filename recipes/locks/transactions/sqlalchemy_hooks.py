@@ -113,8 +113,9 @@ class _Observer:
         return {change.table for change, value in changes.items() if earlier.get(change, ...) is not value}
 
     def end_session_transaction(self, session: Any) -> None:
-        # A session is unknown if its transaction began before the listeners were added. An unknown session may have
-        # used any connection.
+        # Clear the uncommitted updates of each transaction that this session has used. A session is unknown if its
+        # transaction began before the listeners were added. Such a session may have used any connection, so also clear
+        # the transactions without a known session, unless the session is bound to an engine.
         is_known = session in self._latest_uses
         for use in list(self.uses.values()):
             if session in use.sessions or not (is_known or use.sessions or _is_bound_to_engine(session)):
@@ -231,8 +232,8 @@ def _refuse(block: Block, connection: Any) -> None:
     # is handling.
     async def refuse_in_task(_driver: object) -> None:
         if not block.is_failure(sys.exception()):
-            # Make the holder's cancellation arrive here. Otherwise it would arrive later, and interrupt the code that
-            # records the failure.
+            # Cancel the lock's holder and yield, so that the cancellation is raised here. Otherwise it would be raised
+            # later, and interrupt the code that records the failure.
             block.cancel_holder()
             await asyncio.sleep(0)
             raise block.refusal()

@@ -148,7 +148,7 @@ active: set[object] = set()
 """The acquisitions and transactions of this process that hold a lock that is kept, or may be kept later."""
 
 local_waiters: set[Holder] = set()
-"""The waiting acquisitions of this process, which a transaction can end with an error."""
+"""This process's waiting acquisitions. A transaction that blocks one for too long makes it raise an error."""
 
 after_fork_in_child(active.clear)
 after_fork_in_child(local_waiters.clear)
@@ -216,7 +216,8 @@ class Transaction:
                 known = self._oldest_keys.get(lock)
                 if known is None or contender.token < known.contender.token:
                     self._oldest_keys[lock] = KeptKey(keys, contender)
-        # Most transactions end before the first search for waiters, and so need no task.
+        # Start the task that searches for waiters only after a delay. Most transactions end sooner, and so never need
+        # that task.
         self._watcher = self._watcher or start_later(_poll_seconds(), self._start_watching)
 
     def kept_key(self, lock: LockId) -> KeptKey | None:
@@ -252,8 +253,8 @@ class Transaction:
         self._oldest_keys.clear()
         self.shared_leases.clear()
         active.discard(self)
-        # Shield the releases only if there are several batches. Each release runs in its own task, so a cancellation
-        # does not interrupt a batch that has started. It can only prevent the later batches.
+        # Shield the releases from cancellation only if there are several batches, because a cancellation would skip the
+        # later batches. A single batch needs no shield, because each of its releases runs in its own task.
         dropping = self._drop(kept)
         await (asyncio.shield(start_detached(dropping)) if len(kept) > CONCURRENT_KEYS_MAX else dropping)
 
@@ -308,7 +309,10 @@ class Transaction:
         await self._release()
 
     async def _blocked_waiters(self) -> list[tuple[KeyValue, KeptKey]]:
-        """Return each waiter, with the kept key that blocks it, unless an open block is still using that key."""
+        """Return the waiters that this transaction blocks, each with the kept key that blocks it.
+
+        A waiter is left out while an open block is still using that key.
+        """
         # Read only the outermost locks' prefixes, which include the keys of all waiters.
         found = await self._leased_keys({next(lock.with_parents()) for lock in self._oldest_keys})
         own = {contender.key for keys in self._kept for contender in keys.contenders}
@@ -326,7 +330,10 @@ class Transaction:
         return blocked
 
     async def _leased_keys(self, locks: Iterable[LockId]) -> list[tuple[object, KeyValue]]:
-        """Return the leased keys under some locks, with their stores. If a read is denied, read the nested locks."""
+        """Return the leased keys in the queues of these locks, each with its store.
+
+        If the role may not read a lock's prefix, read the prefixes of its nested kept locks instead.
+        """
         found: list[tuple[object, KeyValue]] = []
         for lock in locks:
             if (key := self._oldest_keys.get(lock)) is None:

@@ -93,8 +93,8 @@ class CountedCall:
         self._shared = f"{self._prefix}shared.{int.from_bytes(digest) % SHARED_WINDOWS}"
         self._mark = secrets.token_hex(6).encode()
         self._attempts = 0
-        # This is the lease of the latest attempt, or 0 once that attempt has been fenced, so that it can no longer take
-        # effect.
+        # This is the lease of the latest attempt. It is reset to 0 once `_fence` has made sure that the attempt can no
+        # longer take effect.
         self._lease_id = 0
         self.is_sharing = False
 

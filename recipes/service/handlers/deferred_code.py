@@ -35,8 +35,8 @@ def runs_hidden_code(future: AnyFuture, function: object, *, is_async: bool) -> 
         return True
     if not is_async:
         return hides_coroutine(function)
-    # Count only a task that runs the wrapped function's own code. An async wrapper usually awaits the wrapped function,
-    # and the future is then just that function's return value.
+    # For an async wrapper, return True only if the future is a task that runs the wrapped function's own code. Such a
+    # wrapper usually awaits the wrapped function, and any other future is just that function's return value.
     code = getattr(future.get_coro(), "cr_code", None) if isinstance(future, asyncio.Task) else None
     return code is not None and any(getattr(layer, "__code__", None) is code for layer in layers_of(function)[1:])
 

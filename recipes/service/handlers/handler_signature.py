@@ -112,7 +112,8 @@ class HandlerSignature:
         namespace = _globals_of(target)
         self._namespace = namespace
         declared = _declared_signature(target)
-        # A locked function may be a method, because the application calls it. Other handlers are called by a worker.
+        # Reject an unbound method, because a worker has no instance to call it on. `@locked` is exempt, because the
+        # application itself calls a locked function.
         if decorator != "locked" and _is_unbound_method(function, declared):
             raise TypeError(
                 f"{self.label}: a worker has no instance or class to call a method on; declare a module-level "

@@ -29,7 +29,10 @@ from recipes.locks.transactions.connection_hooks import hooks_of
 from recipes.locks.transactions.kept_acquisition import Caller, django_caller
 
 ANSWER_SECONDS_MAX = 1.0
-"""How long to wait for the calling thread to report its transactions. It may be blocked, waiting for this block."""
+"""How long to wait for the calling thread to report its transactions.
+
+The wait needs a limit, because that thread may itself be blocked, waiting for the lock's block.
+"""
 
 _answers: WeakKeyDictionary[Executor, Future[Caller | None]] = WeakKeyDictionary()
 """The transactions of the thread that made each ``async_to_sync`` call. They stay open until that call returns."""

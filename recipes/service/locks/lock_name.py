@@ -49,7 +49,8 @@ def _ambiguity_remedy(value: object, format_spec: str = "") -> str | None:
         # Check the zone and not this time's offset, because a zone such as London has the offset 0 only in winter.
         is_utc = value.tzinfo.utcoffset(None) == timedelta(0)
         return None if is_utc else "convert the time to UTC"
-    # Equal numbers can have different texts, such as 1, 1.0 and Decimal("1.00").
+    # Require a format spec for a number such as a float or a Decimal. Equal numbers can have different texts, such as
+    # 1, 1.0 and Decimal("1.00"), and would then name different locks.
     if isinstance(value, Number) and not isinstance(value, Rational) and not format_spec:
         return "format the number with a fixed precision, such as :.2f"
     return None
@@ -109,8 +110,8 @@ class LockNameTemplate(_Template):
         parameters = signature.public.parameters.values()
         self._keywords = next((one.name for one in parameters if one.kind is one.VAR_KEYWORD), None)
         for field, name in zip(self._fields, self.variables, strict=True):
-            # If the function takes **kwargs, a placeholder can only be checked at the call. That must be allowed,
-            # because Django's `method_decorator` first applies the decorator to a dummy function with **kwargs.
+            # If the function takes **kwargs, accept any placeholder now, and check it at each call instead. Django's
+            # `method_decorator` needs this, because it first applies the decorator to a dummy function with **kwargs.
             may_be_keyword = self._keywords is not None and name.isidentifier()
             if name not in signature.public.parameters and not may_be_keyword:
                 known = ", ".join(f"{{{name}}}" for name in signature.public.parameters)

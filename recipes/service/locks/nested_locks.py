@@ -77,7 +77,8 @@ class LockedCall:
         self._outer_calls = _holding(self.owner)
         for outer in reversed(self._outer_calls):
             held: Held | None = outer.held
-            # Another thread may have just ended the outer block, which happens if that block was interrupted.
+            # Skip an outer call that no longer holds its lock. Another thread may have just ended that call's block,
+            # which happens if the block was interrupted.
             if held is None:
                 continue
             is_same_lock = (outer.service, outer.name) == (self.service, self.name) and outer.limit <= self.limit

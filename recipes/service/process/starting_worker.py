@@ -29,8 +29,8 @@ class StartingWorker:
 
     def __init__(self, *, is_blocking: bool) -> None:
         self._gunicorn = gunicorn_worker()
-        # A blocking start needs no limit, because it also blocks the timer with which gunicorn would abandon the
-        # lifespan.
+        # Set a deadline only for an async start in gunicorn's own ASGI worker, which abandons a slow lifespan. A
+        # blocking start needs no deadline, because it also blocks the timer with which gunicorn would do that.
         has_limit = not is_blocking and is_called_by_asgi_server(("gunicorn.workers.gasgi.",))
         self._deadline = now() + GUNICORN_LIFESPAN_SECONDS if has_limit else math.inf
 

@@ -98,7 +98,8 @@ class Interception:
         """
         signal.signal(self.number, self)
         loop = asyncio._get_running_loop()
-        # Ctrl-C is never delayed, so SIGINT needs no filter.
+        # Install a filter that can delay the signal's delivery to the event loop's handler. SIGINT needs no filter,
+        # because Ctrl-C is never delayed.
         if self.is_loop_handler and loop is not None and self.number != signal.SIGINT:
             self._filter = _WakeupFilter(loop, self)
 

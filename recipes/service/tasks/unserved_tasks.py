@@ -38,7 +38,10 @@ TASK_ROOTS = (QUEUES, STORED_SCHEDULES)
 
 
 class Leftovers(NamedTuple):
-    """The jobs and schedules left for a task, and whether its queue has a consumer that is not a listed worker."""
+    """The numbers of jobs and schedules left for a task.
+
+    ``has_consumer`` is whether the task's queue has a consumer other than the listed workers.
+    """
 
     jobs: int
     running: int
@@ -76,7 +79,8 @@ class WorkerCheck:
                 counts = await read_counts(store)
                 if not counts.queued or counts.running or counts.idle_consumers or counts.pause:
                     return
-                # The counts miss a worker whose slots are all taken by other tasks, so check the worker records too.
+                # Check the worker records too. A worker whose slots are all taken by other tasks appears in the queue's
+                # counts neither as running nor as idle.
                 workers = await read_workers(store.client)
         except (ClientError, TimeoutError) as error:
             logger.debug("task %r: could not check for a worker: %r", store.name, error)

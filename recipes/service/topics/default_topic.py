@@ -14,7 +14,7 @@ class DefaultTopic(Topic):
         return Retention(self._client, self._keys, policy, trims_handled=True)
 
     def __del__(self) -> None:
-        # This runs when the service evicts the publisher from its cache. The attribute is missing if the constructor
-        # failed.
+        # Stop the background checks when the service evicts this publisher from its cache. `_retention` is missing if
+        # the constructor failed.
         if hasattr(self, "_retention"):
             self._retention.close()

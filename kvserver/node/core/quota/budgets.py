@@ -94,8 +94,9 @@ class ClusterBudget:
         smallest = min(self._voters_disks().values(), default=inf)
         self.is_disk_exhausted = self.is_exhausted(smallest)
         above_data = self.stored_bytes / limits.SPACE_GROWTH_SHARE + limits.DISK_RESERVE_BYTES_MIN
-        # When the free disk space shrinks, lower the limit, but only down to a floor just above the size of the stored
-        # data. The floor must never raise the limit, or writes into the reserve would keep pushing the limit up.
+        # Use the smallest voter's disk limit, but do not let the limit fall below `above_data`, which is just above the
+        # size of the stored data. The `min` keeps that floor from raising the limit. Otherwise each write into the
+        # reserve would push the limit up further.
         self.disk_bytes = max(smallest, min(self.disk_bytes, above_data))
 
     @property

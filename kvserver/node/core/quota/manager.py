@@ -248,8 +248,9 @@ class SpaceManager:
         is_mixed = not knows_format_5(self._machine.membership.cluster_version)
         disk_limits_cluster = self.is_auto and is_disk_smaller and not self._is_learner
         if is_mixed and disk_limits_cluster:
-            # Data format 4 cannot store a disk limit, so this member publishes the limit as its quota. A learner does
-            # not do that, because members that use format 4 would apply the learner's quota to the whole cluster.
+            # The cluster uses a data format older than 5, which cannot store a disk limit. So publish this member's
+            # disk limit as its quota. Learners are excluded above, because members that use format 4 would apply a
+            # learner's quota to the whole cluster.
             if published is not None and not _differs(published.quota_bytes, disk_bytes):
                 disk_bytes = published.quota_bytes
             budget = budget._replace(quota_bytes=disk_bytes)

@@ -10,8 +10,9 @@ use up the reserve. These additional rules limit what a write adds permanently:
   releases them, would use up the overdraft.
 
 A *guard* is a leased key whose create revision the txn compares: a lock, a claim or a shard's ownership. A txn ends a
-claim if it deletes its guard. The claim's companion was admitted on credit, so deleting it frees nothing, and keeping
-it counts as a new key.
+claim if it deletes its guard. A *companion* is a tiny permanent key that is written together with a leased key, such as
+a claim's attempt counter. The companion was not charged when it was written. So a txn that ends the claim gains no
+space by deleting the companion, and is charged for a new key if it keeps the companion.
 
 These rules run on apply. Any change to them or to their limits needs a new entry kind.
 

@@ -43,8 +43,8 @@ async def changed_fields(store: CommandStore, old: ConfigVersion | None, documen
         after = _as_read(store, store.show(ConfigVersion(0, Action.PUBLISH, document)))
         return describe_changes({}, after, schema, inherited) or ["created an empty document"]
     try:
-        # Parse the raw document first, so that an invalid one raises. `show` would replace it with a notice, which is
-        # valid YAML.
+        # Parse the raw old document only to raise if it is invalid. Parsing the result of `show` would not raise,
+        # because `show` replaces an invalid document with a notice that is valid YAML.
         _as_read(store, old.document)
         before = _as_read(store, store.show(old))
     except ConfigInvalidError:

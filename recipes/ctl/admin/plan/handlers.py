@@ -61,8 +61,9 @@ async def read_deployed(plan: Plan, client: Client, service: str) -> Deployed:
         workers = await client.range(processes_prefix(service, digest_in(item.key)), prefix=True, count_only=True)
         if workers.count:
             in_use.append(item)
-    # Check whether the stored handler lists differ. Several lists do not imply several releases, because each worker
-    # pool stores its own list.
+    # If no worker is running and the stored lists declare different handlers, note that the plan has to guess which
+    # release is deployed. Compare the lists' contents and not their number, because each worker pool of a single
+    # release stores its own list.
     if not in_use and len({_declared_in(item) for item in lists}) > 1:
         plan.skip(_PREVIOUS, "no worker is running, so the plan assumes that the newest release was not rolled back")
     deployed: dict[HandlerId, list[Described]] = {}

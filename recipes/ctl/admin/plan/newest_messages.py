@@ -35,9 +35,9 @@ async def check_newest(
     subject = str(HandlerId.of(described))
     before = [one.get("models") for one in deployed.get(HandlerId.of(described), ())]
     may_be_changed = described.get("models") not in before
-    # The models can be compared only if the deployed model is known. It is unknown if the record comes from an older
-    # release, which names no model. It is also unknown for a broadcast subscription without a record: only workers
-    # record such a subscription, so it may be deployed anyway.
+    # Compare the models only if the deployed state is known. That state is unknown if the subscription's record comes
+    # from an older release, which stored no model. For a broadcast subscription, the state is also unknown if there is
+    # no record, because only workers write records and a broadcast subscription can run without a worker.
     is_comparable = bool(deployed) and None not in before if isinstance(subscription, Subscription) else any(before)
     is_changed = is_comparable and may_be_changed
 

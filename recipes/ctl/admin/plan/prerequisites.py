@@ -85,22 +85,22 @@ async def check_permissions(
     role = roles[0] if len(roles) == 1 else "ROLE"
     remedy = "Run this as root:" if len(roles) == 1 else "Run this as root, with a role of the user in place of ROLE:"
     command = kvctl_command("role grant-service", role, target, namespace="")
-    # A role that was created earlier may lack read access to the runs of cron jobs that the service no longer declares.
-    # That must not stop a deploy.
+    # Treat read access to the runs of cron jobs that the service no longer declares as optional. An older role may lack
+    # that access, and this must not stop a deploy.
     essential = [grant for grant in missing if not grant.reasons[0].startswith("cron-history")]
     if not essential:
         reason = "this user may not read it, so rolling back the rename of a cron job may repeat a run"
         plan.skip("the history of the cron jobs", f"{reason}. {remedy} {command}")
         return
     if all(grant.permission.key.endswith(HISTORY.encode()) for grant in essential):
-        # A role that was created earlier may lack only read access to the settings' history. The service works without
-        # that access, so this must not stop a deploy.
+        # Only read access to the settings' history is missing, as may be the case for an older role. Add a note instead
+        # of a finding that would stop the deploy, because the service works without that access.
         reason = "this user may not read it, so a process that rejects the settings may miss the last good version"
         plan.skip("the history of the settings", f"{reason}. {remedy} {command}")
         return
     if not client._core.config.user and not _has_role_of_service(user, granted, names, uses, client.namespace):
-        # The user may be a deployment pipeline with a certificate of its own. Skip the check then, because that user's
-        # permissions say nothing about the service's role.
+        # Skip the check for a user who did not log in by name and has no role of this service. That user may be a
+        # deployment pipeline with its own client certificate, whose permissions differ from those of the service.
         reason = f"user {user.name!r} has no role of this service; run the plan as the service's user, or grant one"
         plan.skip("the service's permissions", f"{reason}. {remedy} {command}")
         return

@@ -47,8 +47,8 @@ async def _check_topic(plan: Plan, client: Client, name: str, declared: TopicDec
             remedy = f"Raise or remove {option}=, or deploy once no group needs the oldest messages."
             plan.add(Finding("messages_deleted", f"topic {name!r}", effect, remedy, count=count))
         elif count > state.messages / 2:
-            # The limit is not new, so a small surplus is normal between two trims. Mention the surplus only if it is
-            # more than half of the messages.
+            # This release does not tighten the limit, so a small surplus is normal: messages accumulate between two
+            # trims. Mention the surplus only if it is more than half of the messages.
             reason = f"{effect}; the recorded limit is at least as tight, but its release may have been rolled back"
             plan.skip(f"the limits of topic {name!r}", reason)
 

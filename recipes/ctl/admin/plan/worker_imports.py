@@ -50,7 +50,8 @@ async def check_worker_imports(plan: Plan, service: BaseService[Any], planned_mo
     try:
         imported = None if name is None else await asyncio.to_thread(_ask_new_process, f"{module}:{name}")
     except OSError as error:
-        # The check needs a temporary directory, and a container may have no writable one.
+        # Skip the check if the second process cannot be run, for example because a container has no writable temporary
+        # directory.
         plan.skip(_SUBJECT, f"a second process could not list them: {error}")
         return
     if imported is None:

@@ -110,7 +110,10 @@ async def _history(store: ConfigStore, rows: int) -> list[ConfigVersion]:
 
 
 def _changes(history: Sequence[ConfigVersion]) -> dict[int, tuple[int, int]]:
-    """Map each history entry's version to the versions that the affected instances had before and after it."""
+    """Map each history entry's version to a pair: the versions in use before and after that entry.
+
+    For an entry of a canary rollout, the pair describes the instances that the rollout affects.
+    """
     changes = {}
     active = 0
     for entry in reversed(history):

@@ -95,8 +95,8 @@ async def change(ctx: RequestContext) -> Page | Done:
         return Done(f"{many(count, 'item')} requeued in {readable(name)}.", address, has_failed=not count)
     wanted = form.text("drop")
     store = QueueStore(ctx.recipes, name)
-    # Drop only the dead letters that existed when the confirmation was shown. Asking again whenever a new one arrives
-    # might never end on a busy queue.
+    # Drop only the dead letters up to revision `until`, at which the confirmation page was shown. Do not ask again when
+    # a new dead letter arrives, because on a busy queue the user might never get past the confirmation.
     dead = await ctx.recipes.range(store.base + DEAD, prefix=True, count_only=True)
     to_type = "" if wanted else name
     until = form.number(SEEN) if is_confirmed(ctx, to_type) else dead.revision

@@ -119,7 +119,10 @@ async def change(ctx: RequestContext) -> Page | Done:
 
 
 def _needed(ctx: RequestContext, field: str, what: str) -> str:
-    """Return a field as it was typed. Spaces can be part of a password, and of an existing name."""
+    """Return a required form field, or raise ``RequestError`` if it is blank.
+
+    Spaces are not stripped, because they can be part of a password or of an existing name.
+    """
     text = ctx.form.text(field)
     if not text.strip(" "):
         raise RequestError(f"Enter {what}.")
@@ -129,8 +132,9 @@ def _needed(ctx: RequestContext, field: str, what: str) -> str:
 async def _add_user(ctx: RequestContext) -> Page | Done:
     name = _needed(ctx, "user", "a user name").strip(" ")
     password = ctx.form.text("password") or None
-    # Require root's password now. That cannot be checked later, when authentication is enabled, because the cluster
-    # does not reveal whether a user has a password.
+    # Require a password for root when the user is created, unless the console connects with root's certificate. The
+    # check cannot wait until authentication is enabled, because the cluster does not reveal whether a user has a
+    # password.
     if name == ROOT and password is None and certificate_user(ctx.kv) != ROOT:
         raise RequestError(
             "Enter a password for root. Without one, nobody could sign in as root once authentication is enabled. "

@@ -28,7 +28,8 @@ async def list_alerts(client: Client, monitor: Monitor, live: LiveCatalog | None
     if live is None:
         advice = "Their keys cannot be read until the cluster is available."
         return [*found, Alert("info", "The applications were not checked", advice, kind=NOT_CHECKED)]
-    # The cluster serves reads but no member reported its status, so a role or a proxy must be blocking that call.
+    # If the cluster serves reads but no member has reported its status, a role or a proxy must be blocking the status
+    # call. Replace the cluster alerts with a note that the members were not checked.
     if not monitor.statuses:
         advice = f"Cannot read their status: {readings[0].problem}."
         found = [Alert("info", "The members were not checked", advice, kind=NOT_CHECKED)]
@@ -48,7 +49,8 @@ async def _uncompacted(client: Client, readings: Sequence[MemberState]) -> list[
             try:
                 await client.range("health", revision=revision, count_only=True, serializable=True)
             except ClientError:
-                # Either the revision is compacted, or this user may not check it. Neither is a reason for an alert.
+                # Raise no alert. The read fails if the revision is compacted, which shows that compaction works, or if
+                # this user may not read the key.
                 break
             return [Alert("warn", space.NEVER_COMPACTED, space.COMPACTION_ADVICE, "/members", kind="never_compacted")]
     return []

@@ -51,7 +51,8 @@ def read_member_metrics(
     endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float, *, is_kvserver: bool, known: MemberMetrics
 ) -> MemberMetrics:
     """Read a member's metrics, or return ``known`` if it does not respond. Blocking."""
-    # Read etcd's metrics only once, because its quota is the only thing needed from them.
+    # Read a kvserver's metrics on every call, but an etcd server's metrics only until its quota is known. The quota is
+    # the only value needed from etcd's metrics.
     has_news = is_kvserver or known.space is None
     if not (has_news or endpoint.tls):
         return known

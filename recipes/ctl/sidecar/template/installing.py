@@ -153,7 +153,8 @@ def _replace(target: TargetFile, undo: ExitStack) -> None:
 
 def _restore(old: Path, path: Path) -> None:
     if content_of(old) == content_of(path) and old.stat().st_mode == path.stat().st_mode:
-        # The destination is unchanged, so leave it alone. It may not even be replaceable.
+        # The destination still matches the backup, so only delete the backup. Moving it back could fail, because the
+        # destination may not be replaceable.
         old.unlink()
     else:
         _move(old, path)
@@ -166,7 +167,8 @@ def _move(source: Path, path: Path) -> None:
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise
-        # Overwrite the file and truncate it afterwards, so that readers never see it empty.
+        # EBUSY means that the destination is a mount point, so copy the content into the existing file. Truncate the
+        # file only after writing, so that readers never see it empty.
         with open(source, "rb") as new, open(path, "r+b") as file:
             if source.stat().st_mode != path.stat().st_mode:
                 shutil.copymode(source, path)

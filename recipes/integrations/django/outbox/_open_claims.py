@@ -51,7 +51,7 @@ def _wrap(connection: Any, claims: OpenClaims) -> None:
         claims.clear()
         plain_close()
 
-    # Insert the wrapper at the front of the list, because Django removes the last wrapper when an application's
-    # execute_wrapper() block ends.
+    # Insert this wrapper at the front of the list. Django pops the last wrapper when an application's execute_wrapper()
+    # block ends, and could otherwise remove this one.
     connection.execute_wrappers.insert(0, execute)
     connection.commit, connection.rollback, connection.close = commit, rollback, close

@@ -78,8 +78,8 @@ class ReadyShards:
         room = BatchRoom(size)
         while self._shards:
             first = self._shards.popleft()
-            # The shard may still have a probe (a small test batch) ready. That happens if the backoff ended while the
-            # probe's attempt was being committed.
+            # Check whether the shard's next batch is a probe (a small test batch), so that the batch is marked as one.
+            # A probe is left over if the backoff ended while the probe's attempt was being committed.
             is_probe = first.has_isolated_probe
             if messages := first.take_batch(room):
                 parts = {first: messages}

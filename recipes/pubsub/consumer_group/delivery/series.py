@@ -89,9 +89,9 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         self._timer.cancel()
         self._shard.partition.lost.remove_callback(self.cut)
         self._shard.take_back(self._place)
-        # The done callback detects a task that is cancelled before it begins, or interrupted by Ctrl-C. Only the first
-        # task gets the callback when it starts. A later task gets it here, because most tasks succeed before the cut
-        # and never need it.
+        # Add the done callback to the current task, unless it is the first task, which got the callback when it
+        # started. The callback detects a task that is cancelled before it begins, or interrupted by Ctrl-C. Later tasks
+        # get the callback only here, because most of them succeed before the cut and never need it.
         if self._place and not self._is_plain and self._task is not None:
             self._task.add_done_callback(self._task_ended)
         if self._handler.timeout is not None:
@@ -121,7 +121,8 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         self.item = item
         self._signal = StopSignal(self._runner)
         self._began_at = time
-        # Here, tracing only records metrics, because series are not used while spans are recorded.
+        # Reuse the previous message's trace for the next message if possible, and otherwise begin a new trace. The
+        # trace has no span and only records metrics, because series are not used while spans are recorded.
         if self._is_traced:
             trace = handled._trace
             if trace.pass_to(delivery.message, delivery.message.id):

@@ -141,8 +141,8 @@ def _estimate_after(bucket: KeyValue, offset: int, batched: int = 0) -> int:
     revisions = bucket.mod_revision - bucket.create_revision + 1
     later = min(revisions, max(0, bucket.mod_revision - offset))
     messages = bucket.version + batched
-    # The bucket probably spans a restore, which skips revisions. An estimate per revision would be wrong, so use the
-    # upper bound.
+    # A bucket with this many revisions probably spans a restore, which skips revisions. The proportional estimate would
+    # then be wrong, so use an upper bound: assume that every later revision was a publish.
     if revisions > RESTORE_GAP_REVISIONS:
         return math.ceil(messages * min(bucket.version, later) / bucket.version)
     return math.ceil(messages * later / revisions)
@@ -162,7 +162,8 @@ async def _read_expired(client: Client, state: RetentionState, after: int) -> _E
 async def _list_bucket(client: Client, state: RetentionState, bucket: KeyValue, after: int) -> dict[bytes, KeyValue]:
     """Return the messages after an offset that expired with a bucket. Those that a trim deleted are counted already."""
     revision = max(bucket.mod_revision, state.floor_revision)
-    # If the bucket had already expired at the last trim, its messages must be read at an earlier revision.
+    # If the bucket had already expired at the last trim, its messages no longer existed at that revision. Read them at
+    # the revision of the bucket's last publish instead.
     if not await client.range(f"{bucket.key}/live", revision=revision):
         revision = bucket.mod_revision
         after = max(after, state.floor_offset)

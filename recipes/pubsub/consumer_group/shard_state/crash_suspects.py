@@ -96,7 +96,8 @@ class CrashSuspects:
         """Return what a marked message's history implies for its next call."""
         if not self.marked[message.id]:
             return Suspicion.NONE
-        # A batch size is recorded for this message, so it was in flight during at least two crashes.
+        # `_split` has an entry only for a message that was in flight during at least two crashes, so such a message is
+        # a suspect.
         if message.id in self._split:
             return Suspicion.SUSPECT
         tries = self._attempts.tries.get(message.id, 0)
