@@ -116,7 +116,10 @@ class SecretFiles:
         self._trial = threading.local()
 
     def find(self) -> bool:
-        """Return whether there are secret files. This builds the classes' own sources, which may use the network."""
+        """Return whether there are secret files.
+
+        To learn the directories, this runs each class's ``settings_customise_sources``, which may use the network.
+        """
         for kind in self._own_directories:
             if found := own_directories(kind):
                 self._own_directories[kind] = found

@@ -113,9 +113,9 @@ class _Observer:
         return {change.table for change, value in changes.items() if earlier.get(change, ...) is not value}
 
     def end_session_transaction(self, session: Any) -> None:
-        # Clear the uncommitted updates of each transaction that this session has used. A session is unknown if its
-        # transaction began before the listeners were added. Such a session may have used any connection, so also clear
-        # the transactions without a known session, unless the session is bound to an engine.
+        # Clear the uncommitted updates of each transaction that this session has used. If this session began before the
+        # listeners were added, its connection is unknown, so also clear every transaction that has no known session.
+        # That is not done if this session is bound to an engine, because its connection's transaction ends with it.
         is_known = session in self._latest_uses
         for use in list(self.uses.values()):
             if session in use.sessions or not (is_known or use.sessions or _is_bound_to_engine(session)):
