@@ -197,13 +197,15 @@ async def test_full_backlog_accepts_an_item_for_each_that_is_finished(
 
 async def test_history_of_etcd_does_not_refuse_a_running_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     shorten_waits(monkeypatch, patience=0)
-    # With this limit, etcd updates its size at each write.
-    with GenuineEtcd(release=newest(), args=[*ARGS, "--backend-batch-limit", "1"]) as server:
+    # A smaller store would leave too little margin below etcd's alarm.
+    quota = 64 * 2**20
+    # With this batch limit, etcd updates its size at each write.
+    args = ["--unsafe-no-fsync", "--quota-backend-bytes", str(quota), "--backend-batch-limit", "1"]
+    with GenuineEtcd(release=newest(), args=args) as server:
         async with Client(server.endpoint, timeout=60) as kv:
             queue = Queue(kv, "mail")
-            await queue.put_many([SMALL] * 20)
-            while await used_share(kv) < 0.91:
-                await kv.put("heartbeat", LARGE)
+            while (await store_space(kv)).used < 0.905 * quota:
+                await kv.put("heartbeat", bytes(100_000))
             await until_refused(lambda _: queue.put(SMALL))
             with pytest.raises(QueueFullError, match="compact its history"):
                 await queue.put(SMALL)
