@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 from kvserver.errors import Code
-from recipes import Client, ClientError, ConfigStore, Lock, Queue, QueueFullError, Service, Topic
+from recipes import Client, ClientError, ConfigStore, Lock, Put, Queue, QueueFullError, Service, Topic
 from recipes._core.backlogs import gauge, limit
 from recipes._core.backlogs.limit import is_promised
 from recipes._core.handlers.backpressure import Refusal
@@ -205,7 +205,8 @@ async def test_history_of_etcd_does_not_refuse_a_running_queue(monkeypatch: pyte
         async with Client(server.endpoint, timeout=60) as kv:
             queue = Queue(kv, "mail")
             while (await store_space(kv)).used < 0.905 * quota:
-                await kv.put("heartbeat", bytes(100_000))
+                # Large values would leave many free pages, which count towards the alarm.
+                await kv.txn(then=[Put(f"heartbeats/{number}", SMALL) for number in range(50)])
             await until_refused(lambda _: queue.put(SMALL))
             with pytest.raises(QueueFullError, match="compact its history"):
                 await queue.put(SMALL)
