@@ -125,6 +125,11 @@ def short_bytes(space: StoreSpace) -> float:
     return space.quota * SHORT_SHARE * (1 if space.has_history else min(1, max(0, left)))
 
 
+def least_credit(space: StoreSpace) -> float:
+    """Return how many bytes a producer may write between two checks, however full the store is."""
+    return space.quota * SHORT_SHARE / 2
+
+
 def topic_bytes(space: StoreSpace) -> float:
     """Return the most bytes that one topic may take."""
     return space.quota * CROWDED_SHARE / 2

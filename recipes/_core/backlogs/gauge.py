@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from recipes._core.backlogs.decision import CROWDED_SHARE, SHORT_SHARE
+from recipes._core.backlogs.decision import CROWDED_SHARE, SHORT_SHARE, least_credit
 from recipes._core.handlers.backpressure import POLL_SECONDS
 from recipes._core.handlers.rings import RingSearch
 from recipes._core.problems import ProblemReporter
@@ -22,11 +22,8 @@ from recipes.client.txn import Get
 CHECKS_PER_ROOM = 16
 """A producer checks the store's space again after it may have used 1/16 of the room that it last saw."""
 
-PROBLEM_SECONDS = 60.0
-"""How long a backlog's state and its reported problem are kept after the last check.
-
-They have to expire, because an idle producer makes no further checks.
-"""
+STALE_SECONDS = 60.0
+"""How long a check's credit, backlog state and reported problem last. An idle producer makes no further checks."""
 
 SAMPLE_BYTES = 256 * 1024
 """To estimate sizes, items are read up to this many bytes, or up to about a hundred items per key range."""
@@ -75,6 +72,7 @@ class Gauge:
         self.backlogs: WeakValueDictionary[tuple[bytes, str], BacklogState] = WeakValueDictionary()
         # `backlogs` holds only weak references, so this dict keeps the recently checked states alive.
         self.recent: dict[tuple[bytes, str], BacklogState] = {}
+        self.stale_at = math.inf
         self._asked_at = -math.inf
 
     async def ask(self, client: Client) -> None:
@@ -87,11 +85,12 @@ class Gauge:
         space = self.space = await store_space(client)
         free = space.quota * CROWDED_SHARE - space.used
         self.is_crowded = free <= 0
-        self.credit = max(free / CHECKS_PER_ROOM, space.quota * SHORT_SHARE / 2)
+        self.credit = max(free / CHECKS_PER_ROOM, least_credit(space))
         self.unchecked = 0
         self.revision = space.revision
         self._asked_at = now()
-        self.recent = {key: one for key, one in self.recent.items() if now() < one.checked_at + PROBLEM_SECONDS}
+        self.stale_at = self._asked_at + STALE_SECONDS
+        self.recent = {key: one for key, one in self.recent.items() if now() < one.checked_at + STALE_SECONDS}
 
 
 gauges: WeakKeyDictionary[Core, Gauge] = WeakKeyDictionary()

@@ -15,7 +15,7 @@ from datetime import timedelta
 from functools import partial
 
 from kvserver.proto.conventions import prefix_end
-from recipes._core.backlogs.decision import ITEM_OVERHEAD_BYTES, Holding, above_ceiling, limit_decision
+from recipes._core.backlogs.decision import ITEM_OVERHEAD_BYTES, Holding, above_ceiling, least_credit, limit_decision
 from recipes._core.backlogs.gauge import BacklogState, Gauge, gauges, sample
 from recipes._core.handlers.backpressure import PATIENCE_SECONDS, POLL_SECONDS, REVIEW_SECONDS, Refusal, remember
 from recipes._core.handlers.redelivery import fits
@@ -86,8 +86,12 @@ class BacklogLimit:
 
     def wrote(self, revision: int) -> None:
         """Record that a write has succeeded at ``revision`` or later. This is a hot path."""
-        self.gauge.revision = revision
+        gauge = self.gauge
+        gauge.revision = revision
         self.state.written_at = now()
+        # Others may have filled the store since the last check, so give up the room that it found.
+        if self.state.written_at >= gauge.stale_at:
+            gauge.credit = least_credit(gauge.space)
         if (signal := current_stop.get()) is not None:
             signal.has_written = True
 

@@ -136,6 +136,16 @@ async def test_many_producers_that_write_little_do_not_overshoot(kv: Client, end
     assert 0.8 <= await used_share(kv) < 0.81
 
 
+@pytest.mark.parametrize("kind", ["queue", "topic"])
+async def test_producer_that_saw_an_empty_store_long_ago_does_not_overshoot(kv: Client, monkeypatch, kind: str) -> None:
+    monkeypatch.setattr(gauge, "STALE_SECONDS", 0)
+    write = Queue(kv, "mail").put if kind == "queue" else Topic(kv, "orders", keep_seconds=600).publish
+    await write(LARGE)
+    await write(SMALL)
+    await fill_to(kv, 0.87)
+    assert await until_refused(lambda _: write(SMALL)) * len(SMALL) < QUOTA_BYTES * 0.005
+
+
 async def test_put_takes_one_request_between_two_checks(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     queue = Queue(kv, "mail")
     await queue.put("first")
