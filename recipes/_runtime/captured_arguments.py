@@ -81,7 +81,9 @@ def shallow_copy(argument: Any) -> Any:
     """Copy a list or a mapping of immutable items, such as operations or headers. Anything else is returned as is."""
     if type(argument) in (list, tuple):
         return argument[:]
-    return dict(argument.items()) if isinstance(argument, (dict, Mapping)) else argument
+    if type(argument) is dict:
+        return {**argument}
+    return dict(argument.items()) if isinstance(argument, Mapping) else argument
 
 
 async def _raise(error: Exception) -> NoReturn:
