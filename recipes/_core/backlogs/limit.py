@@ -71,6 +71,9 @@ class BacklogLimit:
         gauge = self.gauge
         state = self.state
         cost = size + items * ITEM_OVERHEAD_BYTES
+        # Others may have filled the store since the last check, so give up the room that it found.
+        if now() >= gauge.stale_at:
+            gauge.credit = least_credit(gauge.space)
         # Estimate what all producers have written since the last check, by assuming that each new revision was a write
         # of this size.
         written = (gauge.revision - gauge.space.revision) * cost if gauge.credit else cost
@@ -86,12 +89,8 @@ class BacklogLimit:
 
     def wrote(self, revision: int) -> None:
         """Record that a write has succeeded at ``revision`` or later. This is a hot path."""
-        gauge = self.gauge
-        gauge.revision = revision
+        self.gauge.revision = revision
         self.state.written_at = now()
-        # Others may have filled the store since the last check, so give up the room that it found.
-        if self.state.written_at >= gauge.stale_at:
-            gauge.credit = least_credit(gauge.space)
         if (signal := current_stop.get()) is not None:
             signal.has_written = True
 

@@ -18,6 +18,7 @@ from recipes._core.backlogs import gauge, limit
 from recipes._core.backlogs.limit import is_promised
 from recipes._core.handlers.backpressure import Refusal
 from recipes._core.store_quota import StoreSpace, store_space
+from recipes.client.lease_clock import now
 from recipes.jobs.queue.debounce import put_debounced
 from recipes.jobs.queue.keys import OLD_DEAD_COUNT, queue_base
 from recipes.jobs.queue.txn_writes import QueueWrites, check_acceptance
@@ -138,12 +139,13 @@ async def test_many_producers_that_write_little_do_not_overshoot(kv: Client, end
 
 @pytest.mark.parametrize("kind", ["queue", "topic"])
 async def test_producer_that_saw_an_empty_store_long_ago_does_not_overshoot(kv: Client, monkeypatch, kind: str) -> None:
-    monkeypatch.setattr(gauge, "STALE_SECONDS", 0)
     write = Queue(kv, "mail").put if kind == "queue" else Topic(kv, "orders", keep_seconds=600).publish
     await write(LARGE)
     await write(SMALL)
     await fill_to(kv, 0.87)
-    assert await until_refused(lambda _: write(SMALL)) * len(SMALL) < QUOTA_BYTES * 0.005
+    monkeypatch.setattr(limit, "now", lambda: now() + gauge.STALE_SECONDS)
+    outcomes = await asyncio.gather(*(write(SMALL) for _ in range(150)), return_exceptions=True)
+    assert sum(isinstance(one, QueueFullError) for one in outcomes) >= 130
 
 
 async def test_put_takes_one_request_between_two_checks(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
