@@ -73,8 +73,8 @@ async def first_document(store: CommandStore) -> str:
     A field gets the value that all running processes report, or that the schema has for a feature flag. The other
     fields get :data:`PROGRAM_VALUE`.
     """
-    reported = [process.report.presets.items() for process in await ProcessList(store).read()]
-    agreed = {path: text for path, text in next(iter(reported), ()) if all((path, text) in one for one in reported)}
+    reported = [process.report.presets for process in await ProcessList(store).read()]
+    agreed = dict(frozenset.intersection(*reported)) if reported else {}
     related = await store.related()
     schema, inherited = related.own.schema, related.own.inherited
     document: dict[str, Json] = {}
