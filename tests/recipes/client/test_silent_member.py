@@ -116,8 +116,9 @@ async def test_lease_and_lock_requests_are_resent_at_failover(
 async def test_lost_attempt_cannot_take_a_lock_after_try_acquire_has_failed(
     members: Members, kv: Client, monkeypatch
 ) -> None:
-    await lock_and_unlock(members.client)
-    (spare,) = members.client._core.keepalives(own_thread=True)._keepers
+    # The released lock leaves its lease for the next attempt.
+    async with Lock(members.client, "lock", ttl=NEVER):
+        (spare,) = [key.lease_id for key in await kv.range("lock/", prefix=True)]
     async with asyncio.timeout(SECONDS), Lock(kv, "lock"):
         silence(members, monkeypatch, FaultProxy.freeze)
         assert await Lock(members.client, "lock", ttl=NEVER).try_acquire() is None

@@ -28,8 +28,8 @@ async def test_sequential_puts_take_one_request_each_and_keep_their_order(kv: Cl
     queue, texts = Queue(kv, "mail"), [str(number) for number in range(20)]
     for text in texts:
         await queue.put(text)
-    # The first put also asks how full the store is.
-    assert meter.requests == len(texts) + 2
+    # The first put also asks how full the store is, and takes its revision from that response.
+    assert meter.requests == len(texts) + 1
     assert await take_all(queue) == texts
 
 
