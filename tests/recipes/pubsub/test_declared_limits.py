@@ -57,7 +57,9 @@ async def store_handled(kv: Client, value: bytes) -> None:
 
 @pytest.mark.usefixtures("eager_checks")
 @pytest.mark.parametrize(("size", "kept"), [(10, 31), (9_700, 8)])
-async def test_handled_messages_are_trimmed_by_their_mean_size(kv: Client, size, kept):
+async def test_handled_messages_are_trimmed_by_their_mean_size(kv: Client, monkeypatch, size, kept):
+    # Sample every message. Their keys are random, so a smaller sample sometimes misses the large one.
+    monkeypatch.setattr("recipes._core.backlogs.gauge.SAMPLE_BYTES", 10**6)
     await store_handled(kv, bytes(size))
     await DefaultTopic(kv, "orders").publish(bytes(50_000))
     assert (await read_state(kv, KEYS)).messages == kept

@@ -83,11 +83,15 @@ from recipes.sync import Client, Topic
 
 with Client({node.endpoint!r}, namespace={namespace!r}) as client:
     topic = Topic(client, "orders")
-    topic.publish_many(["a", "b", "c"])
+    for _ in range(5):
+        topic.publish_many(["message"] * 50)
     with topic.subscribe(replay=True) as subscriber:
         next(subscriber)
         for messages in (subscriber, subscriber.messages()):
-            other = gevent.spawn(print, "other")
-            print(next(messages).text)
+            other = gevent.spawn(list)
+            # One message is not enough, because a call that ends before its caller begins to wait does not switch.
+            for _ in range(100):
+                next(messages)
+            print(other.dead)
 """
-    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["other", "b", "other", "c"]
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["True", "True"]
