@@ -81,6 +81,8 @@ async def test_pending_health_check_does_not_block_registration_open(kv: Client)
             serving.set()
             # The instance registers as soon as the pending check succeeds, long before the next regular one.
             await addresses(view, "a:1")
+            # The view can get its event before the registration gets the response to its write.
+            await registration.registered()
             assert registration.state is RegistrationState.REGISTERED
         assert registration.state is RegistrationState.CLOSED
 
