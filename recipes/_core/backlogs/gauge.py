@@ -72,8 +72,17 @@ class Gauge:
         self.backlogs: WeakValueDictionary[tuple[bytes, str], BacklogState] = WeakValueDictionary()
         # `backlogs` holds only weak references, so this dict keeps the recently checked states alive.
         self.recent: dict[tuple[bytes, str], BacklogState] = {}
-        self.stale_at = math.inf
         self._asked_at = -math.inf
+
+    def is_spent(self, cost: int, first_credit: int = 0) -> bool:
+        """Return whether a write of ``cost`` bytes has to wait for a new reading. This is a hot path."""
+        if not self.credit:
+            return self.unchecked >= first_credit or cost > first_credit
+        # Others may have filled the store since the last reading, so give up the room that it found.
+        if now() >= self._asked_at + STALE_SECONDS:
+            self.credit = least_credit(self.space)
+        # Estimate what all producers have written by assuming that each new revision was a write of this size.
+        return self.unchecked >= self.credit or (self.revision - self.space.revision) * cost > self.credit
 
     async def ask(self, client: Client) -> None:
         """Read the store's space, and recompute how much the client may write before the next check."""
@@ -89,7 +98,6 @@ class Gauge:
         self.unchecked = 0
         self.revision = space.revision
         self._asked_at = now()
-        self.stale_at = self._asked_at + STALE_SECONDS
         self.recent = {key: one for key, one in self.recent.items() if now() < one.checked_at + STALE_SECONDS}
 
 

@@ -15,7 +15,7 @@ from datetime import timedelta
 from functools import partial
 
 from kvserver.proto.conventions import prefix_end
-from recipes._core.backlogs.decision import ITEM_OVERHEAD_BYTES, Holding, above_ceiling, least_credit, limit_decision
+from recipes._core.backlogs.decision import ITEM_OVERHEAD_BYTES, Holding, above_ceiling, limit_decision
 from recipes._core.backlogs.gauge import BacklogState, Gauge, gauges, sample
 from recipes._core.handlers.backpressure import PATIENCE_SECONDS, POLL_SECONDS, REVIEW_SECONDS, Refusal, remember
 from recipes._core.handlers.redelivery import fits
@@ -68,24 +68,18 @@ class BacklogLimit:
 
     def admits(self, items: int, size: int, *, force: bool = False) -> bool:
         """Count a write and return True, or return False if it needs :meth:`admit`. This is a hot path."""
-        gauge = self.gauge
         state = self.state
         cost = size + items * ITEM_OVERHEAD_BYTES
-        # Others may have filled the store since the last check, so give up the room that it found.
-        if now() >= gauge.stale_at:
-            gauge.credit = least_credit(gauge.space)
-        # Estimate what all producers have written since the last check, by assuming that each new revision was a write
-        # of this size.
-        written = (gauge.revision - gauge.space.revision) * cost if gauge.credit else cost
-        credit = gauge.credit or self._first_credit
-        is_spent = gauge.unchecked >= credit or written > credit
-        is_stale = gauge.is_crowded and state.space is not gauge.space
-        if (is_spent or is_stale or state.refusal) and not force:
+        if not force and (self.gauge.is_spent(cost, self._first_credit) or state.refusal or self._is_stale()):
             return False
-        gauge.unchecked += cost
+        self.gauge.unchecked += cost
         state.items += items
         state.size += size
         return True
+
+    def _is_stale(self) -> bool:
+        """Return whether the backlog may have become full, because the store is crowded and has been read again."""
+        return self.gauge.is_crowded and self.state.space is not self.gauge.space and not self.state.refusal
 
     def wrote(self, revision: int) -> None:
         """Record that a write has succeeded at ``revision`` or later. This is a hot path."""
@@ -154,9 +148,8 @@ class BacklogLimit:
         is_exempt = state.refusal and source in state.rings and state.rings[source].has_found_ring
         has_margin = gauge.space.used + gauge.unchecked < above_ceiling(gauge.space, thirds=0)
         deadline = now() + (0 if is_exempt and has_margin else seconds)
-        written = (gauge.revision - gauge.space.revision) * (size + items * ITEM_OVERHEAD_BYTES)
-        is_due = written > gauge.credit or self._is_recheck_due()
-        is_stale = gauge.is_crowded and state.space is not gauge.space and not state.refusal
+        is_due = gauge.is_spent(size + items * ITEM_OVERHEAD_BYTES) or self._is_recheck_due()
+        is_stale = self._is_stale()
         while is_due or is_stale or gauge.unchecked >= gauge.credit:
             if not await self.refresh(deadline, asks=is_due):
                 break
@@ -220,7 +213,7 @@ class BacklogLimit:
         gauge = self.gauge
         if asks or gauge.unchecked >= gauge.credit:
             await gauge.ask(self._client)
-        if not (always or self._is_recheck_due() or (gauge.is_crowded and not self.state.refusal)):
+        if not (always or self._is_recheck_due() or self._is_stale()):
             return
         await self._check()
         if self.state.refusal and gauge.is_crowded and now() >= gauge.reclaim_at:

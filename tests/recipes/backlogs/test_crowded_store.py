@@ -143,7 +143,7 @@ async def test_producer_that_saw_an_empty_store_long_ago_does_not_overshoot(kv: 
     await write(LARGE)
     await write(SMALL)
     await fill_to(kv, 0.87)
-    monkeypatch.setattr(limit, "now", lambda: now() + gauge.STALE_SECONDS)
+    monkeypatch.setattr(gauge, "now", lambda: now() + gauge.STALE_SECONDS)
     outcomes = await asyncio.gather(*(write(SMALL) for _ in range(150)), return_exceptions=True)
     assert sum(isinstance(one, QueueFullError) for one in outcomes) >= 130
 
