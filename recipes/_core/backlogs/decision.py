@@ -8,6 +8,7 @@ backlog of one that is down.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvserver.limits import SPACE_GROWTH_SHARE
@@ -57,8 +58,8 @@ class Holding(NamedTuple):
     # This is True if the topic has no consumer groups and has never dropped a message. Such a topic may be holding its
     # messages for a first group that has not subscribed yet.
     awaits_group: bool = False
-    # This is the total size of the other topics that may be waiting for their first group.
-    awaiting_bytes: int = 0
+    # These are the sizes of the other topics that may be waiting for their first group.
+    awaiting_sizes: Sequence[int] = ()
     # This is True if the topic keeps only as many handled messages as fit into `handled_bytes`, a service's limit.
     keeps_little: bool = False
     # This is True if the store has just rejected a message for lack of space.
@@ -96,10 +97,10 @@ def limit_decision(space: StoreSpace, held: Holding) -> Decision:
     capacity = max(capacity, round(held.declared_count / KEPT_SHARE))
     keep = min(held.messages_kept, max(1, int(capacity * KEPT_SHARE)))
     own_limit = topic_bytes(space) * KEPT_SHARE
-    # A full topic stops keeping extra messages for its first group once all topics that wait for a group together
-    # exceed the limit for one topic. Without this cap, broadcast-only topics would keep those messages forever, because
-    # they look like waiting topics but never get a group.
-    gives_way = held.items >= capacity and held.awaiting_bytes + held.items * cost > own_limit
+    # Broadcast topics look as if they awaited a group, and would be refused forever. So in a store without room, all
+    # such topics share the limit of one topic, and those that exceed their max-min fair share are trimmed.
+    size = held.items * cost
+    gives_way = held.items >= capacity and size + sum(min(size, other) for other in held.awaiting_sizes) > own_limit
     if held.has_declared_age or (held.awaits_group and not gives_way):
         keep = max(keep, min(held.messages_kept, int(own_limit // cost)))
     elif held.has_groups and (held.items >= capacity or (held.keeps_little and held.is_store_full)):

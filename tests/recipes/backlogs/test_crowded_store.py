@@ -259,6 +259,15 @@ async def test_broadcast_topics_share_the_store(kv: Client) -> None:
     assert await used_share(kv) < 0.88
 
 
+async def test_small_topic_that_awaits_its_group_loses_nothing_to_large_broadcast_topics(kv: Client) -> None:
+    for number in range(120):
+        await Topic(kv, f"prices{number % 2}").publish(LARGE)
+    await fill_to(kv, 0.84)
+    orders = Topic(kv, "orders")
+    accepted = await until_refused(lambda _: orders.publish(LARGE), most=30)
+    assert len(await orders.messages()) == accepted > 0
+
+
 async def test_dead_letters_of_a_queue_stop_at_the_ceiling(kv: Client) -> None:
     await fill_to(kv, 0.81)
     queue = Queue(kv, "mail", max_tries=1)

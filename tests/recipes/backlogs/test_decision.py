@@ -55,13 +55,22 @@ def test_topic_trims_handled_messages_before_it_is_full(used, own, facts, decisi
 
 
 @pytest.mark.parametrize(
-    ("used", "awaiting", "is_full", "trims"),
-    [(86, 60, False, False), (87, 0, True, False), (87, 11, True, False), (87, 13, True, True)],
+    ("used", "own", "others", "is_full", "trims"),
+    [
+        (86, 20, [30, 30], False, False),
+        (87, 20, [], True, False),
+        (87, 20, [11], True, False),
+        (87, 20, [12], True, False),
+        (87, 20, [13], True, True),
+        (87, 10, [30, 30], True, False),
+        (87, 11, [30, 30], True, True),
+        (87, 2, [2] * 20, True, True),
+    ],
 )
-def test_topics_that_await_a_group_are_trimmed_only_if_they_exceed_one_topics_limit(used, awaiting, is_full, trims):
-    facts = {"has_groups": False, "awaits_group": True, "awaiting_bytes": awaiting * QUOTA // 100}
-    capacity, keep = decide(used, 20, messages_kept=100_000, **facts)
-    assert (capacity <= 20_000, keep < 20_000) == (is_full, trims)
+def test_topic_that_awaits_a_group_is_trimmed_only_above_its_fair_share(used, own, others, is_full, trims) -> None:
+    sizes = [other * QUOTA // 100 for other in others]
+    capacity, keep = decide(used, own, messages_kept=100_000, has_groups=False, awaits_group=True, awaiting_sizes=sizes)
+    assert (capacity <= own * ITEMS_PER_PERCENT, keep < own * ITEMS_PER_PERCENT) == (is_full, trims)
 
 
 def test_other_backlogs_do_not_shorten_a_declared_age() -> None:
