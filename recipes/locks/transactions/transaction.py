@@ -6,6 +6,7 @@ Everything here runs on the background loop, except for :meth:`Transaction.note_
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -276,10 +277,14 @@ class Transaction:
                 return
             blocked_since = {waiter.raw_key: blocked_since.get(waiter.raw_key, now()) for waiter, _ in blocked}
             for waiter, key in blocked:
-                is_overdue = now() - blocked_since[waiter.raw_key] >= WAIT_SECONDS_MAX
-                if is_overdue and not self._refuse(waiter, key):
+                if now() - blocked_since[waiter.raw_key] < WAIT_SECONDS_MAX:
+                    continue
+                if not self._refuse(waiter, key):
                     await self._give_up(key, waiter)
                     return
+                # The refused waiter leaves `local_waiters` before its key is deleted. If a later search still finds
+                # that key, it must not count as an overdue waiter of another process.
+                blocked_since[waiter.raw_key] = math.inf
             await asyncio.sleep(_poll_seconds())
 
     def _refuse(self, waiter: KeyValue, key: KeptKey) -> bool:

@@ -25,11 +25,12 @@ from recipes import sync
 from recipes.errors import AcquireTimeoutError, SessionLostError
 from recipes.integrations._outbox.tables import MissingTableError
 from recipes.integrations.django.fence import fence
+from recipes.locks.acquisition import Acquisition
 from recipes.locks.transactions import transaction as kept_locks
 from recipes.service.locks import lock_in_transaction
 from tests.recipes.locks.django_site.bank import add_one, add_one_async, balance_of, open_account, svc
 from tests.support.processes import NodeProcess
-from tests.support.waiting import SECONDS_MAX, until
+from tests.support.waiting import SECONDS_MAX, eventually, until
 
 kv = sync.Client.from_env()
 
@@ -334,10 +335,16 @@ def test_outer_lock_after_a_nested_one_waits_for_an_earlier_holder(account, name
             pytest.fail("the lock has two holders")
 
 
-def test_long_transaction_commits_if_nobody_waits(account, name, short_bound, monkeypatch):
+@pytest.fixture
+def searches(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """A list that grows whenever a transaction begins to search for its waiters."""
     searches = []
     search = kept_locks.Transaction._blocked_waiters
     monkeypatch.setattr(kept_locks.Transaction, "_blocked_waiters", lambda self: searches.append(1) or search(self))
+    return searches
+
+
+def test_long_transaction_commits_if_nobody_waits(account, name, short_bound, searches):
     with transaction.atomic():
         with svc.lock(name), svc.lock(f"{name}/lines/2"):
             add_one(account)
@@ -369,6 +376,24 @@ def test_view_that_waits_for_its_own_writer_ends_and_loses_no_update(account, na
             start(deposit, account).result(SECONDS_MAX)
     start(deposit, account).result(SECONDS_MAX)
     assert balance_of(account) == 2
+
+
+def test_refused_waiter_whose_key_is_deleted_late_does_not_prevent_the_commit(
+    account, name, short_bound, start, searches, monkeypatch
+):
+    abandon = Acquisition.abandon
+
+    async def abandon_after_a_whole_search(acquisition: Acquisition) -> None:
+        searches.clear()
+        await eventually(lambda: len(searches) > 1 or not kept_locks.active)
+        await abandon(acquisition)
+
+    monkeypatch.setattr(Acquisition, "abandon", abandon_after_a_whole_search)
+    with transaction.atomic():
+        deposit(account)
+        with pytest.raises(SessionLostError, match="was not acquired: another transaction"):
+            start(svc.lock(name).__enter__).result(SECONDS_MAX)
+    assert balance_of(account) == 1
 
 
 @pytest.mark.parametrize("kept", ["", "/lines/2"])
