@@ -44,6 +44,7 @@ if KIND not in ("uvicorn", "gunicorn") and not Path("no-settings").exists():
     svc.config("config/shop", Settings, default=Settings())
 orders = Counter("shop_orders", "Orders.")
 Gauge("shop_stock", "Stock.").set_function(lambda: 1 / (not Path("broken").exists()))
+Gauge("shop_ready", "Whether this process is ready.").set_function(lambda: svc.health().ready)
 
 
 @svc.task(timeout=60)

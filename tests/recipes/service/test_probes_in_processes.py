@@ -50,6 +50,10 @@ class Instance:
 
         await eventually(has_arrived)
 
+    async def has_ready_processes(self, count: int) -> bool:
+        """Return whether so many processes are ready. The readiness probe already passes if one is."""
+        return (await self.scrape()).values("shop_ready") == [1] * count
+
     async def scrape(self) -> Scrape:
         status, text = await get(f"{self.probes}/metrics")
         return Scrape(text if status == 200 else "")
@@ -155,6 +159,7 @@ async def test_probes_follow_the_state_of_the_process(site: Site, kind: str) -> 
     await site.allow_registration()
     await instance.becomes(200, 200)
     assert kind == "uvicorn" or await site.root.range("services/shop/", prefix=True)
+    await eventually(lambda: instance.has_ready_processes(2 if kind == "tornado" else 1))
     await eventually(lambda: site.root.range("services/shop/", prefix=True))
     await eventually(lambda: instance.reports("recipes_leader", recipes_election="leaders/shop/planner"))
 
@@ -170,7 +175,8 @@ async def test_probes_follow_the_state_of_the_process(site: Site, kind: str) -> 
     if instance.has_probe_port:
         (site.directory / "block").touch()
         await instance.becomes(503, 503, "event loop blocked")
-        assert await instance.reports("recipes_problems", recipes_problem_kind="event_loop_blocked")
+        # The problem is reported on another thread than the one that decides on liveness.
+        await eventually(lambda: instance.reports("recipes_problems", recipes_problem_kind="event_loop_blocked"))
         site.proxy.cut()
         await instance.becomes(200, 503, "event loop blocked")
         site.proxy.restore()
@@ -184,6 +190,7 @@ async def test_probes_follow_the_state_of_the_process(site: Site, kind: str) -> 
 
 async def test_parent_reports_on_each_tornado_process_and_on_its_replacement(site: Site) -> None:
     instance = site.start("tornado", user="root")
+    await eventually(lambda: instance.has_ready_processes(2))
     await instance.becomes(200, 200)
 
     async def start_times() -> set[tuple[str, float]]:
