@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 import pytest_asyncio
 
-from recipes import AcquireTimeoutError, Client, Election, Lock, Semaphore, Session, SessionLostError
+from recipes import Client, Election, Lock, Semaphore, Session, SessionLostError
 from recipes.client import session as session_module
 from recipes.client.transport import keepalive
 from recipes.testing import FaultProxy
@@ -95,8 +95,11 @@ async def test_revocation_is_retried_until_the_store_responds(kv: Client, outage
 
 async def test_waiter_that_gave_up_leaves_its_queue(kv: Client, outage: Outage) -> None:
     async with Lock(kv, "a"):
-        with pytest.raises(AcquireTimeoutError):
-            await Lock(outage.client, "a", ttl=TTL).acquire(timeout=0.2)
+        waiting = asyncio.create_task(Lock(outage.client, "a", ttl=TTL).acquire())
+        await wait_for_names(kv, "a", "a")
+        waiting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await waiting
         await wait_for_names(kv, "a")
 
 
