@@ -25,13 +25,19 @@ NIGHTLY = "0 3 * * *"
 class Releases:
     """Runs the releases of a service one after the other, in January."""
 
-    def __init__(self, kv: Client, endpoint: str, namespace: str, clock: Clock) -> None:
+    def __init__(
+        self, kv: Client, endpoint: str, namespace: str, clock: Clock, caplog: pytest.LogCaptureFixture
+    ) -> None:
         self._kv = kv
         self._options = {"endpoints": endpoint, "namespace": namespace, "ttl": 600}
         self._clock = clock
+        self._caplog = caplog
 
-    async def run(self, day: int, minutes: int, *jobs: str, service="shop", schedule=NIGHTLY, fails=False, **options):
+    async def run(
+        self, day: int, minutes: int, *jobs: str, service="shop", schedule=NIGHTLY, fails=False, warns=False, **options
+    ):
         """Start some minutes after a day's scheduled time, and return the jobs that run for that time."""
+        earlier_records = len(self._caplog.records)
         due = datetime(2026, 1, day, 3, tzinfo=UTC)
         self._clock.now = due + timedelta(minutes=minutes)
         svc = Service(service, **self._options)
@@ -60,24 +66,27 @@ class Releases:
 
         async with svc:
             await eventually(is_settled)
+            if warns:
+                # The warning follows the response to the write of the record, and a stop does not wait for that.
+                await eventually(lambda: self._caplog.records[earlier_records:])
         return sorted(ran)
 
 
 @pytest.fixture
-def releases(kv, endpoint, namespace, clock, monkeypatch) -> Releases:
+def releases(kv, endpoint, namespace, clock, caplog, monkeypatch) -> Releases:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
-    return Releases(kv, endpoint, namespace, clock)
+    return Releases(kv, endpoint, namespace, clock, caplog)
 
 
 @pytest.mark.parametrize("options", [{}, {"late": 7200, "retry": True}])
 async def test_neither_name_repeats_a_run_however_often_the_rename_is_rolled_back(releases, options, caplog):
     assert await releases.run(1, 0, "bill", **options) == ["bill"]
     assert await releases.run(2, 0, "charge", **options) == ["charge"]
-    assert await releases.run(2, 20, "bill", **options) == []
+    assert await releases.run(2, 20, "bill", warns=True, **options) == []
     assert await releases.run(3, 0, "charge", **options) == ["charge"]
-    assert await releases.run(3, 20, "bill", **options) == []
+    assert await releases.run(3, 20, "bill", warns=True, **options) == []
     assert await releases.run(4, 0, "bill", **options) == ["bill"]
-    assert await releases.run(4, 20, "charge", **options) == []
+    assert await releases.run(4, 20, "charge", warns=True, **options) == []
     advised = [record.getMessage().split("`")[1].split() for record in caplog.records]
     assert [words[1:4] for words in advised] == [
         ["cron", "trigger", f"shop.{job}"] for job in ("bill", "bill", "charge")
@@ -88,7 +97,7 @@ async def test_neither_name_repeats_a_run_however_often_the_rename_is_rolled_bac
 async def test_advised_command_makes_the_run_that_was_not_caught_up(releases, endpoint, namespace, caplog):
     await releases.run(1, 0, "bill")
     await releases.run(2, 0, "report")
-    assert await releases.run(2, 20, "bill") == []
+    assert await releases.run(2, 20, "bill", warns=True) == []
     _, *command = shlex.split(caplog.records[-1].getMessage().split("`")[1])
     svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600)
     ran = []
