@@ -232,6 +232,7 @@ async def test_outage_after_some_names_fails_the_acquire_after_the_client_timeou
 
 
 @pytest.mark.parametrize("blocking", [True, False])
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_spare_lease_whose_renewal_is_overdue_is_replaced(harness: Harness, blocking: bool) -> None:
     spare = await leave_spare_lease(harness)
     await harness.delay_renewals()

@@ -103,6 +103,7 @@ async def test_updating_the_election_leader_value_raises_after_the_leader_key_is
         await leadership.resign()
 
 
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_timed_out_election_campaign_leaves_no_key(kv: Client) -> None:
     async with Election(kv, NAME).lead("one"):
         with pytest.raises(

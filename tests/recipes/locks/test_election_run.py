@@ -39,6 +39,7 @@ async def test_election_run_campaigns_again_after_leadership_loss_or_handler_fai
     assert await election.leader() is None
 
 
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_election_run_keeps_leadership_after_its_handler_returns(kv: Client):
     election, terms = Election(kv, "reports"), asyncio.Queue()
     running = asyncio.create_task(election.run(terms.put))

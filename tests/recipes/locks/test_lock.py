@@ -117,6 +117,7 @@ async def test_timed_out_lock_acquire_leaves_no_key(kv: Client) -> None:
         assert await queue(kv) == [held.key]
 
 
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_lock_holder_and_waiters_report_their_owners(kv: Client) -> None:
     lock = Lock(kv, NAME, owner="me")
     assert await lock.holder() is None
@@ -253,6 +254,7 @@ async def test_exception_in_the_lock_body_takes_precedence_over_lock_loss(kv: Cl
     await kv.get("and the task goes on")
 
 
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_cancelling_the_holder_task_propagates_and_releases_the_lock(kv: Client) -> None:
     entered = asyncio.Event()
 

@@ -341,6 +341,7 @@ def test_shield_accepts_a_plain_function_and_rejects_a_context_manager(make):
 
 
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_cancellation_without_a_thread_releases_the_lock_silently(make, kv: Client, caplog):
     svc = make()
     work = Work()
