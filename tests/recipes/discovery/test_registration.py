@@ -106,6 +106,7 @@ async def test_registration_close_marks_the_instance_draining_before_removing_it
     assert seen == [("changed", Status.DRAINING), ("removed", Status.DRAINING)]
 
 
+@pytest.mark.usefixtures("complete_cleanup")
 async def test_cancelling_registration_close_ends_the_drain_and_deregisters(kv: Client) -> None:
     registration = await Registry(kv).register("web", "a:1", instance_id="1", drain=3600).open()
     async with Registry(kv).discover("web") as view:
