@@ -39,27 +39,24 @@ class SteppedClock:
     def monotonic(self) -> float:
         return self._now
 
-    def slow_down(self, owner: object, name: str) -> None:
-        """Have the next call of a function take two seconds."""
-        quick = getattr(owner, name)
+    def slow_down(self, owner: object, name: str, *, after: str, containing: str) -> None:
+        """Have the first call of a function take two seconds after a request that contains a text has arrived.
+
+        An earlier call could be the node's own work, such as the entry that it proposes on its first tick.
+        """
+        handle, quick = getattr(NodeService, after), getattr(owner, name)
 
         def slow(*arguments: Any, **named: Any) -> Any:
             setattr(owner, name, quick)
             self._now += 2
             return quick(*arguments, **named)
 
-        self._monkeypatch.setattr(owner, name, slow)
-
-    def slow_down_disk_for(self, method: str, text: str) -> None:
-        """Slow the first write after a request with a text arrives; an earlier one could be a background write."""
-        call = getattr(NodeService, method)
-
         def arrive(*arguments: Any) -> None:
-            if text in repr(arguments[1:3]):
-                self.slow_down(Wal, "_write")
-            call(*arguments)
+            if containing in repr(arguments[1:3]):
+                self._monkeypatch.setattr(owner, name, slow)
+            handle(*arguments)
 
-        self._monkeypatch.setattr(NodeService, method, arrive)
+        self._monkeypatch.setattr(NodeService, after, arrive)
 
 
 @pytest.fixture
@@ -92,7 +89,7 @@ async def scrape(url: str) -> dict[str, float]:
 async def test_slow_request_log_attributes_a_slow_wal_write_to_the_disk(
     tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture, repeats: int
 ) -> None:
-    clock.slow_down_disk_for("put", "secret")
+    clock.slow_down(Wal, "_write", after="put", containing="secret")
     async with node(tmp_path, clock) as server, Client(server.client_url) as kv:
         await kv.put("quick", "v")
         await kv.put("slow", "secret" * repeats)
@@ -107,14 +104,14 @@ async def test_slow_request_log_attributes_a_slow_wal_write_to_the_disk(
 async def test_slow_request_log_says_whether_the_time_went_to_applying_a_range_scan_or_a_stall(
     tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture
 ) -> None:
+    clock.slow_down(EntryApplier, "apply", after="txn", containing="slow")
+    clock.slow_down(JobQueue, "work", after="range", containing="range_end")
+    clock.slow_down(Store, "range", after="range", containing="keys_only")
     async with node(tmp_path, clock) as server, Client(server.client_url) as kv:
         for start in range(0, 5000, 125):
             await kv.txn(then=[Put(f"k/{number}", "v") for number in range(start, start + 125)])
-        clock.slow_down(EntryApplier, "apply")
-        await kv.txn(then=[Put("a", "1"), Put("b", "2")])
-        clock.slow_down(JobQueue, "work")
+        await kv.txn(then=[Put("a", "slow"), Put("b", "2")])
         await kv.rpc.kv.range(RangeRequest(key=b"k/", range_end=b"k0"))
-        clock.slow_down(Store, "range")
         await kv.rpc.kv.range(RangeRequest(key=b"b", keys_only=True))
         samples = await scrape(server.client_url)
     txn, scan, get = lines(caplog)
@@ -146,7 +143,7 @@ async def test_slow_request_threshold_is_configurable_and_passwords_are_not_logg
         Client(server.client_url) as kv,
     ):
         await kv.put("quick", "v")
-        clock.slow_down_disk_for("change_auth", "ada")
+        clock.slow_down(Wal, "_write", after="change_auth", containing="ada")
         await kv.rpc.auth.user_add(AuthUserAddRequest(name="ada", password="secret"))
     assert len(lines(caplog)) == count
     assert not any("secret" in str(line) or "request-bytes" in line for line in lines(caplog))
