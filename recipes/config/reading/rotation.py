@@ -16,7 +16,7 @@ from recipes.config.documents.document import Path, Raw
 from recipes.config.model.binding import Model
 from recipes.config.reading.comparison import differs
 from recipes.config.reading.loader import Invalid, LoadedConfig, Loader
-from recipes.config.secrets.secret_files import Contents, FileField, Reading, Stamp
+from recipes.config.secrets.secret_files import Contents, FileField, Reading
 
 POLL_SECONDS = 1.0
 """How often the files are checked.
@@ -35,7 +35,7 @@ class Rotation(Generic[Model]):
     def __init__(self, loader: Loader[Model]) -> None:
         self._loader = loader
         self._files = loader.binding.files
-        self._polled: Stamp | None = None
+        self._polled: Reading | None = None
         # These are the paths of all secret files that have been seen so far.
         self._paths: frozenset[str] = frozenset()
         self.rejection = ""
@@ -52,8 +52,9 @@ class Rotation(Generic[Model]):
     def poll(self) -> bool:
         """Check the files, and return whether they have new contents that have not changed since the previous check."""
         reading = self._files.read()
-        has_settled = reading.stamp == self._polled and reading[1:] != self._settled[1:]
-        self._polled = reading.stamp
+        # Compare the contents too, because a write can begin after the stamp was taken and before its file is read.
+        has_settled = reading == self._polled and reading[1:] != self._settled[1:]
+        self._polled = reading
         if has_settled:
             self._settle(reading)
         return has_settled

@@ -14,6 +14,7 @@ from pydantic_settings import BaseSettings, SecretsSettingsSource
 
 from recipes import Client, HotConfig
 from recipes.config.reading import rotation
+from recipes.config.secrets import secret_files
 from tests.recipes.config.network import problems_of
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -118,6 +119,28 @@ async def test_change_of_the_document_does_not_pick_up_a_half_written_file(
         await kv.put("c", {"refunds": False})
         await settings.wait_for(lambda now: not now.refunds, timeout=SECONDS_MAX)
         assert settings.current.token == SecretStr("first-token")
+
+
+async def test_file_that_is_written_during_a_check_is_not_used_half_written_beside_an_unreadable_one(
+    kv: Client, model: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_during_a_write(kind: Any) -> Any:
+        monkeypatch.setattr(secret_files, "from_files", from_files)
+        (folder / "token").write_text("sec")
+        found = from_files(kind)
+        (folder / "token").write_text("second-token")
+        return found
+
+    from_files = secret_files.from_files
+    tokens = []
+    settings = HotConfig(kv, "c", model=model, default=model())
+    settings.on_change("token")(lambda old, new: tokens.append(new.get_secret_value()))
+    async with settings:
+        ACCIDENTS["unreadable"](folder / "api_key")
+        await settings.wait_refused(timeout=SECONDS_MAX)
+        monkeypatch.setattr(secret_files, "from_files", read_during_a_write)
+        await eventually(lambda: "second-token" in tokens)
+    assert tokens == ["second-token"]
 
 
 async def test_files_that_are_valid_only_together_change_together(kv: Client, model: Any, folder: Path) -> None:
