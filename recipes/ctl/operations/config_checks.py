@@ -88,11 +88,12 @@ async def first_document(store: CommandStore) -> str:
             group = document
             for name in path[:-1]:
                 group = cast("dict[str, Json]", group.setdefault(name, {}))
-            is_group = is_preset_group(schema, path)
             if text := agreed.get(path):
                 group[path[-1]] = json.loads(text)
+            elif flags := shared_default(schema, None, path):
+                group[path[-1]] = flags
             else:
-                group[path[-1]] = shared_default(schema, None, path) or ({} if is_group else PROGRAM_VALUE)
+                group[path[-1]] = {} if is_preset_group(schema, path) else PROGRAM_VALUE
     return write_document(document, store.format) if document else ""
 
 
