@@ -73,6 +73,9 @@ class LockSpec:
     hidden_kind_error: str | None = None
     """The error message that replaces ``WOULD_BLOCK`` if a decorator makes the locked function look synchronous."""
 
+    def __post_init__(self) -> None:
+        whole_number("limit", self.limit)
+
     def create(self) -> Acquirable[Any]:
         """Create the underlying lock or semaphore, whose constructor validates the timeout."""
         client = self.runtime.connection.client
@@ -94,7 +97,6 @@ def block_spec(
         template = name.replace("{", "{{").replace("}", "}}")
         warn_if_unfilled(name)
     declaration = template if values else None
-    limit = whole_number("limit", limit)
     spec = LockSpec(runtime, f"svc.lock({name!r})", name, timeout, limit, declaration=declaration, template=declaration)
     if has_memory_address(name):
         raise TypeError(f"{spec.label}: a memory address differs between processes; use an id in the name")
