@@ -163,6 +163,7 @@ def _listen_to_engines() -> bool:
     # more.
     for name in ("do_execute", "do_executemany", "do_execute_no_params"):
         event.listen(engine.Engine, name, _before_statement)
+    event.listen(engine.Engine, "handle_error", _after_error)
     return True
 
 
@@ -209,8 +210,26 @@ def _before_commit(connection: Any) -> None:
             except BaseException:
                 # Roll back here, because SQLAlchemy sends no ROLLBACK after a failed commit. The connection's next
                 # commit would otherwise include these writes.
-                connection.connection.rollback()
+                try:
+                    connection.connection.rollback()
+                except connection.dialect.loaded_dbapi.Error as error:
+                    # The connection is broken, so keep it out of the pool. Closing it also ends its transaction.
+                    connection.invalidate(error)
                 raise
+
+
+def _after_error(context: Any) -> None:
+    """Raise ``SessionLostError`` in place of the error of a lost block's broken connection.
+
+    A holder that was frozen may have lost both its lock and, to the database's idle timeout, its connection. The
+    failure of its rollback would then replace the ``SessionLostError`` or the cancellation that ends the block.
+    """
+    # SQLAlchemy also reports a cancellation as a disconnect, but without a `sqlalchemy_exception`.
+    is_broken = context.is_disconnect and context.sqlalchemy_exception is not None
+    if is_broken and context.connection is not None:
+        for block in current_blocks():
+            if _is_stopped(block, context.connection):
+                raise block.refusal()
 
 
 def _is_stopped(block: Block, connection: Any) -> bool:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from sqlalchemy import Engine, MetaData, NullPool, create_engine, text
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import recipes
 from recipes import SessionLostError, sync
+from recipes.client.lease_clock import now
 from recipes.integrations._outbox.tables import MissingTableError
 from recipes.integrations.sqlalchemy import AsyncFence, Fence
 from tests.support.databases import MariaDB, PostgreSQL, async_url
@@ -130,3 +133,62 @@ def test_what_cannot_be_fenced_is_refused(client, engine):
             fence(db, held)
         with pytest.raises(MissingTableError, match="create_all"), engine.begin() as db:
             Fence(MetaData(), table="missing")(db, held)
+
+
+on_postgresql = pytest.mark.parametrize("url", SERVERS[:1], indirect=True)
+
+LIMIT_IDLE_TIME = text("SELECT pg_backend_pid(), set_config('idle_in_transaction_session_timeout', '1ms', true)")
+
+
+def wait_for_idle_timeout(engine: Engine, pid: int) -> None:
+    """Block, as a frozen process would, until PostgreSQL has ended a connection."""
+
+    def has_ended() -> bool:
+        with engine.connect() as db:
+            return not db.scalar(text("SELECT count(*) FROM pg_stat_activity WHERE pid = :pid"), {"pid": pid})
+
+    until(has_ended)
+
+
+@on_postgresql
+@pytest.mark.parametrize("statement", ["SELECT 1", "DELETE FROM recipes_fence", None], ids=["read", "write", "commit"])
+def test_lost_holder_gets_session_lost_error_after_the_databases_idle_timeout(client, engine, statement):
+    with pytest.raises(SessionLostError), sync.Lock(client, "a") as held, engine.begin() as db:
+        fence(db, held)
+        wait_for_idle_timeout(engine, db.scalar(LIMIT_IDLE_TIME))
+        client.delete(held.key)
+        assert held.lost.wait(SECONDS_MAX)
+        if statement is not None:
+            db.execute(text(statement))
+    assert tokens(engine) == []
+
+
+@on_postgresql
+def test_holder_that_still_has_its_lock_gets_the_databases_error(client, engine):
+    with pytest.raises(DBAPIError), sync.Lock(client, "a"), engine.begin() as db:
+        wait_for_idle_timeout(engine, db.scalar(LIMIT_IDLE_TIME))
+        db.execute(text("SELECT 1"))
+
+
+@on_postgresql
+@pytest.mark.parametrize("step", ["wait", "commit"])
+@pytest.mark.asyncio
+async def test_lost_async_holder_gets_session_lost_error_after_the_databases_idle_timeout(
+    node, namespace, engine, url, monkeypatch, step
+):
+    async_engine = create_async_engine(async_url(url))
+    async with recipes.Client(node.endpoint, namespace=namespace, timeout=SECONDS_MAX) as kv:
+        with pytest.raises(SessionLostError):
+            async with recipes.Lock(kv, "a", ttl=600) as held, async_sessionmaker(async_engine).begin() as db:
+                await AsyncFence(metadata)(db, held)
+                wait_for_idle_timeout(engine, await db.scalar(LIMIT_IDLE_TIME))
+                with monkeypatch.context() as patch:
+                    patch.setattr("recipes.client.session.now", lambda: now() + 600)
+                    assert held.lost.is_set()
+                if step == "wait":
+                    await asyncio.sleep(SECONDS_MAX)
+                    pytest.fail("the holder was not cancelled")
+    # The pool must not hand out the connection that the database has ended.
+    async with async_engine.connect() as db:
+        assert await db.scalar(text("SELECT count(*) FROM recipes_fence")) == 0
+    await async_engine.dispose()
