@@ -62,24 +62,32 @@ def run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], envi
         if invocation.missing_permission and stderr.isatty():
             _say(stderr, f"{readable(invocation.missing_permission)}\n")
         elif error.code in (EXIT_ERROR, EXIT_BAD_CONNECTION) and stderr.isatty():
-            _advise(stderr, error.text)
+            _advise(stderr, error.text, has_reached_server=invocation.has_reached_server)
         return error.code
     finally:
         invocation.close()
     return EXIT_SUCCESS
 
 
-def _advise(stderr: BinaryIO, text: str | None) -> None:
+def _advise(stderr: BinaryIO, text: str | None, *, has_reached_server: bool) -> None:
     """Print advice for an error, or a pointer to the manual.
 
     ``text`` is the error's message, or None if the command has printed its own errors.
     """
     from kvserver._manual import is_listed, pointer
     from recipes._runtime.error_classification import NO_LEADER_TEXT
+    from recipes.ctl.core.transport import DEADLINE_TEXT
     from recipes.errors import NO_LEADER_ADVICE
 
     if text is not None and text.endswith(NO_LEADER_TEXT):
         _say(stderr, f"{NO_LEADER_ADVICE}\n")
+    # If no server was reached, a warning has already given the cause of the timeout.
+    if text is not None and text.endswith(DEADLINE_TEXT) and has_reached_server:
+        _say(
+            stderr,
+            "The cluster did not respond in time, and may have lost its quorum. Run 'kvctl endpoint status'. If there "
+            "is no leader, start the members that are down; otherwise raise --command-timeout.\n",
+        )
     if text is None or (is_listed(text) and "did you mean" not in text.lower()):
         _say(stderr, f"{pointer()}\n")
 

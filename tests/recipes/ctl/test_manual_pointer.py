@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import socket
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from kvserver._manual import index_path
 from recipes.ctl.admin import topics
 from recipes.ctl.cli import main
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
+from tests.support.processes import refusing_port
 
 
 @pytest.mark.parametrize(
@@ -56,3 +58,27 @@ def test_remedy_for_no_leader_is_printed_only_on_a_terminal(monkeypatch: pytest.
 def test_path_of_the_index_can_be_opened_from_any_directory() -> None:
     assert Path(index_path()).is_absolute()
     assert Path(index_path()).read_text().startswith("# Error messages")
+
+
+def timed_out_get(port: int, *, is_terminal: bool) -> list[str]:
+    """Return the lines that ``kvctl get`` prints if the port does not respond."""
+    stderr = io.BytesIO()
+    stderr.isatty = lambda: is_terminal
+    arguments = ["get", "k", f"--endpoints=127.0.0.1:{port}", "--command-timeout=100ms"]
+    assert main(arguments, io.BytesIO(), io.BytesIO(), stderr, {}) == EXIT_ERROR
+    return stderr.getvalue().decode().splitlines()
+
+
+def test_timeout_names_a_lost_quorum_only_on_a_terminal() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        port = silent.getsockname()[1]
+        error, advice, _pointer = timed_out_get(port, is_terminal=True)
+        assert timed_out_get(port, is_terminal=False) == [error] == ["Error: context deadline exceeded"]
+    assert "quorum" in advice
+    assert "kvctl endpoint status" in advice
+
+
+def test_timeout_does_not_name_a_lost_quorum_if_no_server_was_reached() -> None:
+    warning, error, _pointer = timed_out_get(refusing_port(), is_terminal=True)
+    assert "cannot reach" in warning
+    assert error == "Error: context deadline exceeded"
