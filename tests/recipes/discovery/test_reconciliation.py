@@ -258,6 +258,16 @@ async def test_exposed_session_past_its_deadline_counts_as_lost_and_its_lease_is
     assert (await scene.record()).lease_id != expired
 
 
+async def test_log_names_both_possible_causes_of_a_deleted_record(
+    scene: Scene, registration: Registration, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "recipes.discovery.registration")
+    # The expiry of a lease causes the same event as this deletion.
+    await scene.delete()
+    await eventually(lambda: "restoring it" in caplog.text)
+    assert "its lease ended or another client deleted it" in caplog.text
+
+
 async def test_suspended_session_causes_no_write(scene: Scene, registration: Registration) -> None:
     assert registration.session is not None
     registration.session._changed(SessionState.SUSPENDED)
