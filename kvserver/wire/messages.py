@@ -154,6 +154,16 @@ class MessageAssembler:
                 self._parts.append(data)
                 self.held_bytes = held
             return
+        if held == self._needed > 5:
+            # This payload ends a message whose prefix was checked earlier. Remove the prefix before joining the parts,
+            # because removing it afterwards would copy the whole message again.
+            first, *others = self._parts
+            message = b"".join((first[5:], *others, data))
+            self._parts = []
+            self._needed = 5
+            self.held_bytes = 0
+            yield _gunzip(message, self._bytes_max) if first[0] else message
+            return
         if self._parts:
             self._parts.append(data)
             data = b"".join(self._parts)

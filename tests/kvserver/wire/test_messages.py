@@ -1,5 +1,8 @@
 from __future__ import annotations
 
+import gzip
+import tracemalloc
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -100,6 +103,27 @@ def test_message_assembler_reassembles_messages_fed_byte_by_byte() -> None:
     for byte in frame_message(b"abc") + frame_message(b"") + frame_message(b"d"):
         out += assembler.feed(bytes((byte,)))
     assert out == [b"abc", b"", b"d"]
+
+
+def test_message_assembler_copies_a_large_message_only_once() -> None:
+    body = bytes(range(256)) * 4096
+    stream = frame_message(body)
+    payloads = [stream[start : start + 16384] for start in range(0, len(stream), 16384)]
+    assembler = MessageAssembler(len(body))
+    tracemalloc.start()
+    try:
+        out = [message for payload in payloads for message in assembler.feed(payload)]
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert out == [body]
+    assert peak_bytes < 1.5 * len(body)
+
+
+def test_message_assembler_decompresses_a_message_that_arrives_in_parts() -> None:
+    stream = b"\x01" + frame_message(gzip.compress(b"abc"))[1:]
+    assembler = MessageAssembler(100, gzip=True)
+    assert [*assembler.feed(stream[:8]), *assembler.feed(stream[8:])] == [b"abc"]
 
 
 def test_message_assembler_rejects_an_oversized_message_from_its_length_prefix() -> None:
