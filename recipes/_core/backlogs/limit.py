@@ -108,7 +108,7 @@ class BacklogLimit:
         began = now()
         seconds = self._client._core.config.timeout_seconds if timeout is None else timeout
         signal = current_stop.get()
-        source = None if signal is None or signal.runner is None else signal.runner.source
+        source = None if signal is None else signal.runner.source
         state = self.state
         is_refused = partial(self._is_refused, source, max(1, items), size, seconds / 4)
         refusal = Refusal(asyncio.get_running_loop(), self._client._core.channel, is_refused)
@@ -120,7 +120,7 @@ class BacklogLimit:
             return waits and may_drain and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 4)
 
         if not is_promised.get() and await is_refused() and not (is_duplicate and await is_duplicate()):
-            if signal is None or signal.runner is None:
+            if signal is None:
                 has_room = await refusal.wait(is_patient)
             else:
                 stays = waits and timeout is None

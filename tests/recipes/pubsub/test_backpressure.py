@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from recipes import Client, Queue, Service, Topic, TopicFullError, sync
+from recipes import Client, Lock, Queue, Semaphore, Service, Topic, TopicFullError, UnavailableError, sync
 from recipes._core.handlers import backpressure
 from recipes._core.handlers.attempt import Attempt
+from recipes.locks.contender import Contender
 from recipes.pubsub.consumer_group.admin.steering import skip_message
 from recipes.pubsub.keys import TopicKeys
 from tests.recipes.pubsub.groups import commit_prepared, take
@@ -310,6 +311,78 @@ async def test_handler_whose_output_exceeds_a_topic_waits_where_it_is(kv: Client
         async with topic.consume("billing") as member:
             assert sorted(await take(member, 2 * CAPACITY)) == list(range(2 * CAPACITY))
     assert style == "cron" or starts == [style]
+
+
+@pytest.mark.parametrize("is_blocking", [False, True], ids=["asyncio", "blocking"])
+async def test_waiting_handler_releases_a_lock_that_the_topics_consumer_needs(
+    kv: Client, new_service, caplog, monkeypatch, is_blocking: bool
+) -> None:
+    monkeypatch.setattr(backpressure, "PATIENCE_SECONDS", 0.01)
+    topic, waiting = await full_topic(kv)
+    svc = new_service("bank", sync.Service if is_blocking else Service)
+    calls = []
+
+    async def settle() -> None:
+        async with svc.lock("locks/ada", timeout=None):
+            calls.append("began")
+            await svc.publish("audit", "settling")
+            await svc.publish("orders", payload(0))
+        calls.append("published")
+
+    def settle_blocking() -> None:
+        with svc.lock("locks/ada", timeout=None):
+            calls.append("began")
+            svc.publish("audit", "settling")
+            svc.publish("orders", payload(0))
+        calls.append("published")
+
+    task = svc.task(name="settle", max_tries=1)(settle_blocking if is_blocking else settle)
+    async with AsyncExitStack() as stack:
+        if is_blocking:
+            await asyncio.to_thread(svc.start)
+            stack.push_async_callback(asyncio.to_thread, svc.stop)
+            await asyncio.to_thread(task.enqueue)
+        else:
+            await stack.enter_async_context(svc)
+            await task.enqueue()
+        await eventually(lambda: WAITS in caplog.text)
+        async with Lock(kv, "locks/ada", ttl=600, timeout=30):
+            await make_room(topic, waiting)
+        await eventually(lambda: "published" in calls)
+    assert calls == ["began", "began", "published"]
+
+
+async def test_waiting_handler_keeps_the_locks_that_no_other_caller_needs(kv: Client, new_service, monkeypatch) -> None:
+    monkeypatch.setattr(backpressure, "PATIENCE_SECONDS", 0.01)
+    topic, waiting = await full_topic(kv)
+    svc = new_service("bank")
+    calls = []
+    queries = []
+    has_waiters = Contender.has_waiters
+
+    async def failing_once(contender: Contender) -> bool:
+        queries.append(contender.lock_name)
+        if len(queries) == 1:
+            raise UnavailableError("the store is restarting")
+        return await has_waiters(contender)
+
+    monkeypatch.setattr(Contender, "has_waiters", failing_once)
+
+    @svc.task(max_tries=1)
+    async def settle() -> None:
+        async with svc.lock("locks/ada", timeout=None), Semaphore(kv, "permits", 2, ttl=600):
+            calls.append("began")
+            await svc.publish("audit", "settling")
+            await svc.publish("orders", payload(0))
+        calls.append("published")
+
+    async with Semaphore(kv, "permits", 2, ttl=600), svc:
+        await settle.enqueue()
+        await eventually(lambda: len(queries) > 10)
+        await make_room(topic, waiting)
+        await eventually(lambda: "published" in calls)
+        assert "recipes-lock waiters" not in [task.get_name() for task in asyncio.all_tasks() if not task.cancelling()]
+    assert calls == ["began", "published"]
 
 
 async def test_wait_for_room_does_not_count_towards_the_timeout(kv: Client, monkeypatch) -> None:
