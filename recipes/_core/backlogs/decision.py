@@ -89,10 +89,6 @@ def limit_decision(space: StoreSpace, held: Holding) -> Decision:
     goes_last = held.awaits_group or held.has_declared_age or (held.is_read and space.has_history)
     end = above_ceiling(space, thirds=1) if goes_last else space.quota * CROWDED_SHARE
     room = max(end - others, short_bytes(space))
-    # A topic without groups may have live subscribers, and cannot be trimmed while it may be awaiting a group. So that
-    # history does not stop them, such topics together may always take the room between the ceiling and their end.
-    if held.awaits_group and space.has_history:
-        room = max(room, end - above_ceiling(space, thirds=0) - sum(held.awaiting_sizes))
     if held.messages_kept is None:
         return Decision(max(1, int(room // cost)) - dead_items)
     if held.has_other_bound:

@@ -228,20 +228,6 @@ async def test_history_of_etcd_does_not_refuse_a_running_queue(monkeypatch: pyte
             assert not await kv.maintenance.alarms()
 
 
-async def test_history_does_not_refuse_a_topic_without_groups(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def mostly_history(client: Client) -> StoreSpace:
-        return (await store_space(client))._replace(used=int(0.93 * QUOTA_BYTES), has_history=True)
-
-    monkeypatch.setattr(gauge, "store_space", mostly_history)
-    first, second = Topic(kv, "prices"), Topic(kv, "stock")
-    for _ in range(6):
-        await first.publish(LARGE)
-    # Ten of these messages take the 5 % that such topics share.
-    accepted = await until_refused(lambda _: second.publish(LARGE))
-    assert accepted in (4, 5)
-    assert [len(await topic.messages()) for topic in (first, second)] == [6, accepted]
-
-
 async def test_backlog_that_is_being_read_is_not_refused(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limit, "PATIENCE_SECONDS", NEVER)
     await fill_to(kv, 0.82)

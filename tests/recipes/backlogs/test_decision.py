@@ -73,24 +73,6 @@ def test_topic_that_awaits_a_group_is_trimmed_only_above_its_fair_share(used, ow
     assert (capacity <= own * ITEMS_PER_PERCENT, keep < own * ITEMS_PER_PERCENT) == (is_full, trims)
 
 
-@pytest.mark.parametrize(
-    ("has_history", "awaits_group", "others", "capacity"),
-    [
-        (True, True, [], 5_000),
-        (True, True, [1, 2], 2_000),
-        (True, True, [9], 250),
-        (True, False, [], 250),
-        (False, True, [], 1),
-    ],
-)
-def test_topics_that_await_a_group_share_some_room_whatever_the_history_takes(
-    has_history: bool, awaits_group: bool, others: list[int], capacity: int
-) -> None:
-    facts = {"awaits_group": awaits_group, "awaiting_sizes": [other * QUOTA // 100 for other in others]}
-    found, _ = decide(96, 1, has_history=has_history, messages_kept=100_000, has_groups=False, **facts)
-    assert found == pytest.approx(capacity, abs=1)
-
-
 def test_other_backlogs_do_not_shorten_a_declared_age() -> None:
     assert decide(88, 20, messages_kept=100_000, has_declared_age=True) == (18_666, 32_000)
 
