@@ -236,7 +236,7 @@ class BacklogLimit:
         item_bytes = max(sizes["items"] // max(1, counts["items"]), state.size // max(1, state.items))
         state.is_read = counts["readers"] > 0
         letter_bytes = sizes["dead"] // max(1, counts["dead"]) + ITEM_OVERHEAD_BYTES
-        dead_bytes = letter_bytes * await self._new_dead_letters(counts["dead"], letter_bytes)
+        dead_bytes = letter_bytes * await self._new_dead_letters(counts["dead"])
         held = Holding(counts["items"], item_bytes, dead_bytes, state.is_read)
         refusal = (
             f"{self._subject} is full, so nothing was stored: it has {held.items:,} waiting or delayed jobs and "
@@ -245,15 +245,18 @@ class BacklogLimit:
         is_full = held.items >= limit_decision(self.gauge.space, held).capacity
         self._conclude(refusal if is_full else "", held.items + counts["dead"])
 
-    async def _new_dead_letters(self, total: int, letter_bytes: int) -> int:
+    async def _new_dead_letters(self, total: int) -> int:
         """Return how many dead letters were added above the ceiling. Older ones do not show that jobs still fail."""
-        excess = self.gauge.space.used - above_ceiling(self.gauge.space, thirds=0)
-        if not (total and self._old_dead) or excess < 0:
+        if not (total and self._old_dead):
             return total
         stored = await self._client.get(self._old_dead)
-        # The stored count is outdated if the letters that were added since then do not fit above the ceiling.
-        if stored is not None and 0 <= (new := total - int(stored.value)) * letter_bytes <= excess:
-            return new
+        if self.gauge.space.used < above_ceiling(self.gauge.space, thirds=0):
+            if stored is not None:
+                await if_permitted(self._client.delete(self._old_dead), 0)
+            return 0
+        if stored is not None and total >= int(stored.value):
+            return total - int(stored.value)
+        # The count needs a TTL, because no check reads it, and so none deletes it, while the store is not crowded.
         record = self._client.put(self._old_dead, str(total), ttl=timedelta(days=1))
         return 0 if await if_permitted(fits(record), False) else total
 

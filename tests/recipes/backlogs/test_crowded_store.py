@@ -305,24 +305,35 @@ async def test_dead_letters_from_below_the_ceiling_refuse_no_job(kv: Client, end
     assert (await kv.get(queue_base("mail") + OLD_DEAD_COUNT)).lease_id
 
 
-@pytest.mark.parametrize(("first_share", "failures"), [(0.81, 1), (0.86, 10)])
-async def test_dead_letters_from_between_two_crowded_periods_refuse_no_job(
-    kv: Client, endpoint: str, first_share: float, failures: int
-) -> None:
+@pytest.mark.parametrize("shares", [(0.81, 0.87), (0.86, 0.82, 0.87)], ids=["was crowded", "was above the ceiling"])
+async def test_dead_letters_from_between_two_crowded_periods_refuse_no_job(kv: Client, endpoint: str, shares) -> None:
     async def put(text: str) -> None:
         async with Client(endpoint, timeout=60) as new:
             await Queue(new, "mail").put(text)
 
     queue = Queue(kv, "mail", max_tries=1)
     async with queue.consumer() as jobs:
-        for share, count in [(first_share, 1), (0.87, failures)]:
+        for share in shares:
             await kv.delete("ballast/", prefix=True)
-            for _ in range(count):
-                await put(LARGE)
-                await (await jobs.claim(timeout=60)).nack()
+            await put(LARGE)
+            await (await jobs.claim(timeout=60)).nack()
             await fill_to(kv, share)
             await put("hello")
             assert (await queue.pop()).text == "hello"
+
+
+async def test_small_failing_jobs_stop_at_the_ceiling_although_older_letters_are_large(kv: Client) -> None:
+    queue = Queue(kv, "mail", max_tries=1)
+    async with queue.consumer() as jobs:
+
+        async def fail(text: str, kind: str, number: int) -> None:
+            await queue.put(text, id=f"{kind}-{number}")
+            await (await jobs.claim(timeout=60)).nack()
+
+        for number in range(5):
+            await fail(LARGE * 3, "export", number)
+        await fill_to(kv, 0.849)
+        await until_refused(partial(fail, SMALL, "mail"), most=50)
 
 
 async def test_dead_letters_of_a_group_wait_in_its_topic_until_there_is_room(kv: Client, caplog) -> None:
