@@ -36,7 +36,7 @@ is_promised: ContextVar[bool] = ContextVar("recipes_promised_write", default=Fal
 """Whether the current write was admitted before its database transaction committed, and so must not be refused."""
 
 reclaimers: list[Callable[[Client], Awaitable[int]]] = []
-"""Functions that free space by deleting handled items of other backlogs, and return how many they deleted."""
+"""Functions that delete handled items of other backlogs, read the space again, and return how many they deleted."""
 
 
 class BacklogLimit:
@@ -219,7 +219,6 @@ class BacklogLimit:
         if self.state.refusal and gauge.is_crowded and now() >= gauge.reclaim_at:
             gauge.reclaim_at = now() + REVIEW_SECONDS
             if sum([await reclaim(self._client) for reclaim in reclaimers]):
-                await gauge.ask(self._client)
                 await self._check()
                 gauge.reclaim_at = now()
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncIterator, Iterator
-from functools import partial
+from functools import cache, partial
 from unittest.mock import AsyncMock
 
 import pytest
@@ -252,10 +252,11 @@ async def test_handled_messages_of_an_idle_topic_go_before_a_job_is_refused(kv: 
     assert [len(await Topic(kv, name).messages()) for name in ("orders", "awaits-its-group")] == [0, 20]
 
 
-async def test_broadcast_topics_share_the_store(kv: Client) -> None:
-    topics = [Topic(kv, f"prices{number}") for number in range(4)]
+@pytest.mark.parametrize("reuses", [True, False], ids=["one object", "an object for each message"])
+async def test_broadcast_topics_share_the_store(kv: Client, reuses: bool) -> None:
+    get_topic = cache(Topic) if reuses else Topic
     for number in range(300):
-        await topics[number % 4].publish(LARGE)
+        await get_topic(kv, f"prices{number % 4}").publish(LARGE)
     assert await used_share(kv) < 0.88
 
 
@@ -333,6 +334,7 @@ async def test_small_failing_jobs_stop_at_the_ceiling_although_older_letters_are
         for number in range(5):
             await fail(LARGE * 3, "export", number)
         await fill_to(kv, 0.849)
+        await queue._store.limit.gauge.ask(kv)
         await until_refused(partial(fail, SMALL, "mail"), most=50)
 
 
