@@ -105,7 +105,7 @@ class BacklogLimit:
                 enqueued something waits without a time limit.
         """
         await to_loop()
-        began = now()
+        began = stalled_since = now()
         seconds = self._client._core.config.timeout_seconds if timeout is None else timeout
         signal = current_stop.get()
         source = None if signal is None else signal.runner.source
@@ -119,11 +119,18 @@ class BacklogLimit:
             may_drain = state.is_read or state.written_at > -math.inf
             return waits and may_drain and now() < min(state.full_since + PATIENCE_SECONDS, began + seconds / 4)
 
+        def stays() -> bool:
+            # Running consumers that finish nothing may be waiting for one of the handler's locks. The ring search
+            # cannot see such a deadlock, so the handler has to get the error, and release its locks.
+            nonlocal stalled_since
+            stalled_since = max(stalled_since, state.full_since) if state.is_read else now()
+            is_stalled = state.is_read and now() > stalled_since + REVIEW_SECONDS
+            return waits and timeout is None and not (is_stalled and signal is not None and signal.holds_lock())
+
         if not is_promised.get() and await is_refused() and not (is_duplicate and await is_duplicate()):
             if signal is None:
                 has_room = await refusal.wait(is_patient)
             else:
-                stays = waits and timeout is None
                 has_room = await signal.runner.wait_in_place(signal, refusal, is_patient, stays=stays)
             if not has_room and state.refusal:
                 refusal.written_at = state.written_at if signal is None or signal.has_written else -math.inf

@@ -9,14 +9,15 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from recipes import Client, Lock, Queue, Semaphore, Service, Topic, TopicFullError, UnavailableError, sync
+from recipes import Client, Lock, Queue, Service, Topic, TopicFullError, sync
+from recipes._core.backlogs import limit
 from recipes._core.handlers import backpressure
 from recipes._core.handlers.attempt import Attempt
-from recipes.locks.contender import Contender
 from recipes.pubsub.consumer_group.admin.steering import skip_message
 from recipes.pubsub.keys import TopicKeys
 from tests.recipes.pubsub.groups import commit_prepared, take
 from tests.recipes.pubsub.small_topics import CAPACITY, create_group, fill, payload
+from tests.support.clock import NEVER
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("small_topics")]
@@ -317,7 +318,7 @@ async def test_handler_whose_output_exceeds_a_topic_waits_where_it_is(kv: Client
 async def test_waiting_handler_releases_a_lock_that_the_topics_consumer_needs(
     kv: Client, new_service, caplog, monkeypatch, is_blocking: bool
 ) -> None:
-    monkeypatch.setattr(backpressure, "PATIENCE_SECONDS", 0.01)
+    monkeypatch.setattr(limit, "REVIEW_SECONDS", 0.01)
     topic, waiting = await full_topic(kv)
     svc = new_service("bank", sync.Service if is_blocking else Service)
     calls = []
@@ -346,42 +347,61 @@ async def test_waiting_handler_releases_a_lock_that_the_topics_consumer_needs(
             await stack.enter_async_context(svc)
             await task.enqueue()
         await eventually(lambda: WAITS in caplog.text)
-        async with Lock(kv, "locks/ada", ttl=600, timeout=30):
-            await make_room(topic, waiting)
+        async with topic.consume("billing") as member:
+            first = await member.next()
+            async with Lock(kv, "locks/ada", ttl=600, timeout=30):
+                await first.ack()
+                await take(member, waiting - 1)
         await eventually(lambda: "published" in calls)
-    assert calls == ["began", "began", "published"]
+    assert (calls[:2], calls[-1]) == (["began", "began"], "published")
 
 
-async def test_waiting_handler_keeps_the_locks_that_no_other_caller_needs(kv: Client, new_service, monkeypatch) -> None:
-    monkeypatch.setattr(backpressure, "PATIENCE_SECONDS", 0.01)
+@pytest.mark.parametrize("case", ["consumer is down", "lock was released", "lock is the worker's", "short stall"])
+async def test_waiting_handler_stays_unless_its_own_lock_may_have_stalled_the_consumer(
+    kv: Client, monkeypatch, case: str
+) -> None:
+    monkeypatch.setattr(limit, "REVIEW_SECONDS", NEVER if case == "short stall" else 0)
     topic, waiting = await full_topic(kv)
-    svc = new_service("bank")
+    queue = Queue(kv, "settlements", max_tries=1)
+    lock = Lock(kv, "locks/ada", ttl=600)
     calls = []
-    queries = []
-    has_waiters = Contender.has_waiters
+    polls = []
+    wait = backpressure.Refusal.wait
 
-    async def failing_once(contender: Contender) -> bool:
-        queries.append(contender.lock_name)
-        if len(queries) == 1:
-            raise UnavailableError("the store is restarting")
-        return await has_waiters(contender)
+    async def counting_polls(refusal: backpressure.Refusal, may_wait: Callable[[], bool]) -> bool:
+        return await wait(refusal, lambda: polls.append(None) or may_wait())
 
-    monkeypatch.setattr(Contender, "has_waiters", failing_once)
-
-    @svc.task(max_tries=1)
-    async def settle() -> None:
-        async with svc.lock("locks/ada", timeout=None), Semaphore(kv, "permits", 2, ttl=600):
+    async def settle(job) -> None:
+        async with AsyncExitStack() as locks:
+            if case != "lock is the worker's":
+                await locks.enter_async_context(lock)
+            if case == "lock was released":
+                await locks.aclose()
             calls.append("began")
-            await svc.publish("audit", "settling")
-            await svc.publish("orders", payload(0))
+            await Topic(kv, "audit").publish("settling")
+            await topic.publish(payload(0))
         calls.append("published")
 
-    async with Semaphore(kv, "permits", 2, ttl=600), svc:
-        await settle.enqueue()
-        await eventually(lambda: len(queries) > 10)
-        await make_room(topic, waiting)
+    async with AsyncExitStack() as stack:
+        if case == "lock is the worker's":
+            await stack.enter_async_context(lock)
+        if case != "consumer is down":
+            member = await stack.enter_async_context(topic.consume("billing"))
+            held = await member.next()
+        monkeypatch.setattr(backpressure.Refusal, "wait", counting_polls)
+        await queue.put("ada")
+        worker = asyncio.create_task(queue.run(settle))
+        stack.push_async_callback(asyncio.wait, [worker])
+        stack.callback(worker.cancel)
+        await eventually(lambda: len(polls) > 5)
+        if case == "consumer is down":
+            # Give the consumer time for its first message.
+            monkeypatch.setattr(limit, "REVIEW_SECONDS", NEVER)
+            await make_room(topic, waiting)
+        else:
+            await held.ack()
+            await take(member, waiting - 1)
         await eventually(lambda: "published" in calls)
-        assert "recipes-lock waiters" not in [task.get_name() for task in asyncio.all_tasks() if not task.cancelling()]
     assert calls == ["began", "published"]
 
 
