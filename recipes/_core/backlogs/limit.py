@@ -220,7 +220,7 @@ class BacklogLimit:
         gauge = self.gauge
         if asks or gauge.unchecked >= gauge.credit:
             await gauge.ask(self._client)
-        if not (always or self._is_recheck_due() or self._is_stale()):
+        if not (always or self._is_recheck_due() or (gauge.is_crowded and not self.state.refusal)):
             return
         await self._check()
         if self.state.refusal and gauge.is_crowded and now() >= gauge.reclaim_at:
