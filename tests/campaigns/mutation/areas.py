@@ -26,7 +26,12 @@ TEST_PATHS = sorted(
     if path.match("test_*.py") or (path.is_dir() and path.name not in _UNUSED_TESTS)
 )
 
-_FURTHER_TESTS = {"integrations": ("tests/recipes/fanout/", "tests/recipes/outbox/"), "embedded": ("tests/embedded/",)}
+_FURTHER_TESTS = {
+    "_core": ("tests/recipes/backlogs/",),
+    "pubsub": ("tests/recipes/backlogs/",),
+    "integrations": ("tests/recipes/fanout/", "tests/recipes/outbox/"),
+    "embedded": ("tests/embedded/",),
+}
 """The tests of a package that are not in the directory with its name."""
 
 

@@ -267,6 +267,8 @@ async def test_small_topic_that_awaits_its_group_loses_nothing_to_large_broadcas
     orders = Topic(kv, "orders")
     accepted = await until_refused(lambda _: orders.publish(LARGE), most=30)
     assert len(await orders.messages()) == accepted > 0
+    # The refused publisher has looked for room in the other topics, which may be awaiting their groups too.
+    assert [len(await Topic(kv, f"prices{number}").messages()) for number in range(2)] == [60, 60]
 
 
 async def test_dead_letters_of_a_queue_stop_at_the_ceiling(kv: Client) -> None:
