@@ -45,7 +45,9 @@ class BacklogState:
     # While the backlog is full, this client may write until `items` reaches this value. Such writes only replace
     # finished items, so the backlog does not grow beyond `full_length`.
     items_allowed: int = 0
+    # Whether all consumers are running, and whether those that are behind are.
     is_read: bool = False
+    is_slowest_running: bool = False
     # The client's own writes: their number and size so far, and the time of the last one.
     items: int = 0
     size: int = 0

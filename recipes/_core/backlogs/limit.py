@@ -123,8 +123,8 @@ class BacklogLimit:
             # Running consumers that finish nothing may be waiting for one of the handler's locks. The ring search
             # cannot see such a deadlock, so the handler has to get the error, and release its locks.
             nonlocal stalled_since
-            stalled_since = max(stalled_since, state.full_since) if state.is_read else now()
-            is_stalled = state.is_read and now() > stalled_since + REVIEW_SECONDS
+            stalled_since = max(stalled_since, state.full_since) if state.is_slowest_running else now()
+            is_stalled = state.is_slowest_running and now() > stalled_since + REVIEW_SECONDS
             return waits and timeout is None and not (is_stalled and signal is not None and signal.holds_lock())
 
         if not is_promised.get() and await is_refused() and not (is_duplicate and await is_duplicate()):
@@ -240,7 +240,7 @@ class BacklogLimit:
             sizes[part] += size
         # The sample has only the oldest jobs. This producer's newer jobs may be larger, so use the larger mean size.
         item_bytes = max(sizes["items"] // max(1, counts["items"]), state.size // max(1, state.items))
-        state.is_read = counts["readers"] > 0
+        state.is_read = state.is_slowest_running = counts["readers"] > 0
         letter_bytes = sizes["dead"] // max(1, counts["dead"]) + ITEM_OVERHEAD_BYTES
         dead_bytes = letter_bytes * await self._new_dead_letters(counts["dead"])
         held = Holding(counts["items"], item_bytes, dead_bytes, state.is_read)

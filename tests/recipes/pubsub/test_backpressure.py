@@ -320,6 +320,9 @@ async def test_waiting_handler_releases_a_lock_that_the_topics_consumer_needs(
 ) -> None:
     monkeypatch.setattr(limit, "REVIEW_SECONDS", 0.01)
     topic, waiting = await full_topic(kv)
+    # Another group is stopped, but is not behind, so it does not explain the stall.
+    async with topic.consume("export") as other:
+        await take(other, waiting)
     svc = new_service("bank", sync.Service if is_blocking else Service)
     calls = []
 
