@@ -80,7 +80,7 @@ spec:
                   matchLabels: {app: kvserver}
       containers:
         - name: kvserver
-          image: kvserver:0.16.0
+          image: kvserver:0.17.0
           env:
             - name: POD
               valueFrom:
