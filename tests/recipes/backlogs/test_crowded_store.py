@@ -30,7 +30,7 @@ from tests.recipes.lock_costs import Costs
 from tests.recipes.pubsub.groups import take
 from tests.recipes.pubsub.small_topics import create_group
 from tests.support.clock import NEVER
-from tests.support.etcd import GenuineEtcd, newest
+from tests.support.etcd import OLD, GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
@@ -56,6 +56,11 @@ async def kv(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cl
         yield client
 
 
+def skip_without_quota() -> None:
+    if newest() == OLD:
+        pytest.skip("etcd 3.5.1 does not report its quota")
+
+
 async def used_share(kv: Client) -> float:
     return (await store_space(kv)).used / QUOTA_BYTES
 
@@ -70,6 +75,8 @@ async def full_queue(kv: Client) -> Queue:
 
 @pytest.mark.parametrize("kind", ["kvserver", "etcd"])
 async def test_twenty_stuck_backlogs_stop_no_lock(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if kind == "etcd":
+        skip_without_quota()
     shorten_waits(monkeypatch, patience=0)
     with GenuineEtcd(release=newest(), args=ARGS) if kind == "etcd" else NodeProcess(args=ARGS) as server:
         async with Client(server.endpoint, timeout=60) as kv:
@@ -208,6 +215,7 @@ async def test_full_backlog_accepts_an_item_for_each_that_is_finished(
 
 
 async def test_history_of_etcd_does_not_refuse_a_running_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    skip_without_quota()
     shorten_waits(monkeypatch, patience=0)
     # A smaller store would leave too little margin below etcd's alarm.
     quota = 64 * 2**20
