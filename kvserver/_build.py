@@ -39,5 +39,5 @@ class StampedSources(sdist):
     def make_release_tree(self, base_dir: str, files: list[str]) -> None:
         # setuptools adds the top-level test files, which cannot run without the rest of the checkout.
         sources = [file for file in files if Path(file).parts[0] != "tests"]
-        super().make_release_tree(base_dir, [*sources, "CHANGELOG.md", "docs/earlier-releases.md", MESSAGE_INDEX])
+        super().make_release_tree(base_dir, [*sources, "CHANGELOG.md", MESSAGE_INDEX])
         stamp(base_dir)
