@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from recipes._core.backlogs.decision import Holding, item_cost, limit_decision
+from recipes._core.backlogs.decision import Holding, above_ceiling, item_cost, limit_decision, short_bytes
 from recipes._core.store_quota import StoreSpace
 
 QUOTA = 100_000_000
@@ -98,3 +98,35 @@ def test_large_item_takes_whole_pages_on_etcd(size: int, on_etcd: int) -> None:
 def test_backlog_without_room_holds_exactly_one_item() -> None:
     assert decide(95, 0) == (1, 0)
     assert decide(95, 0, messages_kept=100_000) == (1, 1)
+
+
+@pytest.mark.parametrize(("has_history", "percents"), [(False, [85, 86.67, 88.33, 90]), (True, [85, 90, 95, 100])])
+def test_room_above_the_ceiling_ends_where_the_store_rejects_writes(has_history, percents) -> None:
+    space = StoreSpace(100, has_history=has_history)
+    assert [round(above_ceiling(space, thirds), 2) for thirds in range(4)] == percents
+
+
+@pytest.mark.parametrize(("used", "size"), [(0, 250_000), (85, 250_000), (89, 50_000), (90, 0), (100, 0)])
+def test_short_backlog_shrinks_to_nothing_above_the_ceiling(used: int, size: int) -> None:
+    assert round(short_bytes(StoreSpace(QUOTA, used * QUOTA // 100))) == size
+
+
+@pytest.mark.parametrize(("used", "dead", "capacity"), [(84, 100, 250), (85, 100, 150), (85, 6_000, -5_000)])
+def test_dead_letters_above_the_ceiling_take_the_place_of_jobs(used: int, dead: int, capacity: int) -> None:
+    assert decide(used, 0, dead_bytes=dead * 1000)[0] == capacity
+
+
+@pytest.mark.parametrize(("own", "keep"), [(39.999, 32_000), (40, 0)])
+def test_topic_keeps_its_handled_messages_until_it_is_full(own: float, keep: int) -> None:
+    assert decide(own, own, messages_kept=100_000) == (40_000, keep)
+
+
+def test_service_keeps_one_handled_message_however_large_it_is() -> None:
+    held = Holding(1, item_bytes=QUOTA // 10, messages_kept=100_000, keeps_little=True)
+    assert limit_decision(StoreSpace(QUOTA), held) == (3, 1)
+
+
+@pytest.mark.parametrize(("used", "decision"), [(86_665_000, (20_001, 32_000)), (86_666_000, (20_000, 16_000))])
+def test_topic_above_its_fair_share_is_trimmed_as_soon_as_it_is_full(used, decision) -> None:
+    held = Holding(20_000, 700, messages_kept=100_000, has_groups=False, awaits_group=True, awaiting_sizes=[QUOTA])
+    assert limit_decision(StoreSpace(QUOTA, used), held) == decision
