@@ -27,6 +27,9 @@ COMMIT_AFTER_LOCK = "commit_after_lock"
 _sessions: WeakKeyDictionary[Any, list[ref[Any]]] = WeakKeyDictionary()
 """The sessions that use each connection. Only the connection of a test fixture has several."""
 
+_flushes: WeakKeyDictionary[Any, object] = WeakKeyDictionary()
+"""For each session that is flushing, an object that identifies that flush."""
+
 _watched_connections: WeakSet[Any] = WeakSet()
 """The connections that a block has used, and whose commits are therefore checked."""
 
@@ -48,6 +51,7 @@ class _Use:
         is_early: Whether the block first used the transaction before the block's holder was cancelled.
         updated: The tables that the block has first read, and then changed in this transaction.
         savepoints: What ``updated`` was when each open savepoint began.
+        examined: For each table, the flush in which its pending changes were last examined.
     """
 
     worker: object
@@ -56,6 +60,7 @@ class _Use:
     updated: frozenset[str] = frozenset()
     savepoints: list[frozenset[str]] = field(default_factory=list)
     sessions: WeakSet[Any] = field(default_factory=WeakSet)
+    examined: dict[str, object] = field(default_factory=dict)
 
     def follow_savepoints(self, code: str) -> None:
         if code.startswith("savepoint "):
@@ -104,6 +109,13 @@ class _Observer:
     def _without_earlier_changes(self, use: _Use, tables: set[str]) -> set[str]:
         """Leave out each table whose pending changes were all made before the block read that table."""
         if not self._earlier_changes:
+            return tables
+        # A flush may send one statement for each object, and all of them stay pending until it ends. Examine each table
+        # only once per flush, or the cost would be quadratic.
+        if flush := next(filter(None, map(_flushes.get, use.sessions)), None):
+            tables = {table for table in tables if use.examined.get(table) is not flush}
+            use.examined |= dict.fromkeys(tables, flush)
+        if not tables:
             return tables
         flushing = _unflushed(use.sessions, tables)
         return tables.difference(change.table for change in flushing) | self._tables_of_own(flushing)
@@ -172,6 +184,7 @@ def _listen_to_sessions() -> None:
     from sqlalchemy import event, orm
 
     event.listen(orm.Session, "after_begin", _after_session_begin)
+    event.listen(orm.Session, "after_transaction_create", _after_session_transaction_create)
     event.listen(orm.Session, "after_transaction_end", _after_session_transaction)
 
 
@@ -265,10 +278,18 @@ def _after_session_begin(session: Any, _transaction: object, connection: Any) ->
     _sessions[connection] = [*(other for other in earlier if other() not in (None, session)), ref(session)]
 
 
+def _after_session_transaction_create(session: Any, transaction: Any) -> None:
+    # A flush runs in an inner transaction that is not a savepoint.
+    if transaction.parent is not None and not transaction.nested:
+        _flushes[session] = object()
+
+
 def _after_session_transaction(session: Any, transaction: Any) -> None:
     if transaction.parent is None:
         for block in current_blocks():
             _observer_of(block).end_session_transaction(session)
+    else:
+        _flushes.pop(session, None)
 
 
 def _is_bound_to_engine(session: Any) -> bool:

@@ -7,6 +7,7 @@ import os
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from unittest.mock import patch
 
 import pytest
 import pytest_asyncio
@@ -19,6 +20,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import recipes
 from recipes import SessionLostError, sync
+from recipes.locks.transactions import sqlalchemy_hooks
 from tests.support.databases import async_url
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -37,6 +39,14 @@ class Account(Base):
     name: Mapped[str] = mapped_column(primary_key=True)
     balance: Mapped[int]
     seen: Mapped[str | None]
+
+
+class Entry(Base):
+    """SQLite generates its key, so a flush sends one statement for each new entry."""
+
+    __tablename__ = "entry"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
 
 
 @pytest.fixture
@@ -366,6 +376,33 @@ def test_block_answers_only_for_changes_after_its_read(svc, engine, is_flushed, 
                 setattr(account, name, value)
             if is_flushed:
                 session.flush()
+
+
+def test_change_after_a_flush_of_earlier_changes_must_commit(svc, engine):
+    with Session(engine, autoflush=False) as session:
+        account = session.get_one(Account, "ada")
+        account.seen = "now"
+        with pytest.raises(RuntimeError, match="ended before"), svc.lock(NAME):
+            read(session)
+            session.flush()
+            account.balance += 1
+            session.flush()
+
+
+@pytest.mark.parametrize("table_read", [Entry, Account])
+@pytest.mark.parametrize("is_added_before_read", [False, True])
+def test_flush_does_not_scan_the_session_for_each_statement(svc, engine, table_read, is_added_before_read):
+    def scans(count: int) -> int:
+        with Session(engine, autoflush=False) as session, svc.lock(NAME), session.begin():
+            session.add(Entry() if table_read is Entry else Account(name=f"user {count}", balance=0))
+            session.add_all(Entry() for _ in range(count if is_added_before_read else 0))
+            session.execute(select(table_read))
+            session.add_all(Entry() for _ in range(0 if is_added_before_read else count))
+            with patch.object(sqlalchemy_hooks, "_unflushed", wraps=sqlalchemy_hooks._unflushed) as scan:
+                session.flush()
+        return scan.call_count
+
+    assert scans(20) == scans(2)
 
 
 def test_block_does_not_answer_for_what_its_query_flushes(svc, engine):
