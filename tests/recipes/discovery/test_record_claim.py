@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
+import pytest_asyncio
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, Group, Registration, Registry, UnavailableError
@@ -13,6 +14,7 @@ from recipes.client.txn import Put
 from recipes.discovery.record_claim import RecordClaim
 from recipes.testing import expire_session
 from tests.recipes.discovery.interception import watching
+from tests.recipes.leases import in_use, revoke_unannounced
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -129,3 +131,88 @@ async def test_role_that_may_not_read_registers_and_restores_its_record(
         await kv.delete(KEY)
         await eventually(lambda: is_at(kv, "a:1"))
     assert requests.backoffs == []
+
+
+class Claimant:
+    """A process with a claim on ``KEY``. The test plays the other processes."""
+
+    def __init__(self, kv: Client, client: Client, lease: int) -> None:
+        self._kv = kv
+        self._lease = lease
+        self.claim = RecordClaim(client)
+
+    async def write(self) -> str:
+        """Write the process's record if its claim allows that, and return the stored record."""
+        await self.claim.write(KEY.encode(), self._lease, [Put(KEY, "own", lease=self._lease)])
+        return (await self._kv.get(KEY)).text
+
+
+@pytest_asyncio.fixture
+async def claimant(kv: Client, client: Client) -> AsyncIterator[Claimant]:
+    yield Claimant(kv, client, await kv.grant_lease(TTL))
+    for lease in in_use(await kv.leases()):
+        await revoke_unannounced(kv, lease)
+
+
+async def test_unchanged_or_missing_record_is_written_with_one_txn(
+    claimant: Claimant, kv: Client, requests: Requests
+) -> None:
+    await claimant.write()
+    await claimant.write()
+    await kv.delete(KEY)
+    assert await claimant.write() == "own"
+    assert requests.sent == ["Txn"] * 3
+
+
+@pytest.mark.parametrize("lease_id", [0, 1, -1], ids=["generated", "1", "-1"])
+async def test_record_from_the_very_next_revision_is_kept_whatever_its_lease(
+    claimant: Claimant, kv: Client, lease_id: int
+) -> None:
+    newer = await kv.grant_lease(TTL, lease_id=lease_id)
+    await claimant.write()
+    await kv.put(KEY, "newer", lease=newer)
+    assert await claimant.write() == "newer"
+
+
+async def test_record_that_a_newer_process_writes_between_two_attempts_is_kept(
+    claimant: Claimant, kv: Client, requests: Requests
+) -> None:
+    newer = await kv.grant_lease(TTL)
+    await claimant.write()
+    await kv.put(KEY, "edited")
+    requests.after("Txn", lambda: kv.put(KEY, "newer", lease=newer))
+    assert await claimant.write() == "newer"
+
+
+async def test_older_process_is_still_replaced_after_the_record_was_edited_and_restored(
+    claimant: Claimant, kv: Client
+) -> None:
+    older = await kv.grant_lease(TTL)
+    await kv.put(KEY, "older", lease=older)
+    assert await claimant.write() == "own"
+    await kv.put(KEY, "edited")
+    assert await claimant.write() == "own"
+    assert await claimant.write() == "own"
+    await kv.put(KEY, "older", lease=older)
+    assert await claimant.write() == "own"
+
+
+async def test_claim_that_is_renewed_during_a_write_applies_to_the_next_write(
+    claimant: Claimant, kv: Client, requests: Requests
+) -> None:
+    async def renew() -> None:
+        claimant.claim.renew()
+
+    requests.after("Txn", renew)
+    await claimant.write()
+    await kv.put(KEY, "newer", lease=await kv.grant_lease(TTL))
+    assert await claimant.write() == "own"
+
+
+async def test_missing_record_is_restored_once_the_role_may_read(
+    claimant: Claimant, kv: Client, requests: Requests
+) -> None:
+    requests.fail("Txn", ClientError(Code.PERMISSION_DENIED, "permission denied"))
+    await claimant.write()
+    await kv.delete(KEY)
+    assert await claimant.write() == "own"

@@ -29,8 +29,9 @@ from tests.recipes.discovery.interception import (
     withheld_events,
 )
 from tests.recipes.leases import in_use, revoke_unannounced
+from tests.support.clock import Clock
 from tests.support.interceptor import Requests
-from tests.support.waiting import SECONDS_MAX, eventually
+from tests.support.waiting import SECONDS_MAX, eventually, run_ready_tasks
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
@@ -285,6 +286,130 @@ async def test_record_is_taken_over_before_it_expires_if_its_holder_is_killed(
     await eventually(is_taken_over)
     await revoke_unannounced(server.kv, holder)
     assert (await server.kv.get(KEY)).create_revision == created
+
+
+def standbys() -> list[asyncio.Task[None]]:
+    """Return the tasks that wait for the exit of a record's holder."""
+    return [task for task in asyncio.all_tasks() if task.get_name() == "recipes-standby" and not task.cancelling()]
+
+
+async def test_holder_is_checked_four_times_per_ttl(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    checked_at = []
+    clock = Clock()
+    clock.control(monkeypatch, shared_registration)
+    monkeypatch.setattr(shared_registration, "has_exited", lambda _: checked_at.append(clock.elapsed))
+    await server.start()
+    await server.write(await server.add_sibling())
+    for _ in range(8):
+        await eventually(lambda: clock.pending)
+        clock.advance(TTL / 8)
+    await eventually(lambda: clock.pending)
+    assert [round(seconds / TTL, 2) for seconds in checked_at] == [0.25, 0.5, 0.75, 1]
+
+
+async def test_record_of_a_process_that_is_not_a_sibling_is_not_taken_over(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Clock()
+    clock.control(monkeypatch, shared_registration)
+    await server.start()
+    stranger = await server.kv.grant_lease(TTL)
+    await server.write(stranger)
+    await eventually(lambda: clock.pending)
+    server.requests.sent.clear()
+    clock.advance(TTL)
+    await eventually(lambda: not standbys())
+    await server.settle(0)
+    assert server.requests.sent == ["Range"]
+    assert await server.record() == ("up", None, stranger)
+
+
+async def test_worker_waits_only_for_the_latest_holder_and_only_until_it_closes(server: Server) -> None:
+    await server.start()
+    for _ in range(2):
+        await server.settle(await server.write(await server.add_sibling()))
+        assert len(standbys()) == 1
+    await server.worker.close()
+    assert standbys() == []
+
+
+@pytest.mark.parametrize("lease", ["own", "none"])
+async def test_worker_stops_waiting_once_no_other_lease_holds_the_record(server: Server, lease: str) -> None:
+    await server.start()
+    await server.settle(await server.write(await server.add_sibling()))
+    with withheld_events(server.client) as deliveries:
+        await server.settle(await server.write(server.lease if lease == "own" else 0))
+    for deliver in deliveries:
+        deliver()
+    assert standbys() == []
+
+
+async def test_forked_child_neither_frees_nor_cancels_the_tasks_of_its_parent(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await server.start()
+    await server.settle(await server.write(await server.add_sibling()))
+    (standby,) = standbys()
+    state = dict(vars(server.worker))
+    try:
+        kept = simulate_fork(server.client, monkeypatch, SharedRegistration)
+        assert standby in kept
+        assert server.worker.session is None
+        await server.worker.close()
+        assert standbys() == [standby]
+    finally:
+        # The test goes on as the parent, which closes its registration.
+        vars(server.worker).update(state)
+
+
+class Readiness:
+    """A worker whose health check is its readiness endpoint, which fails until ``is_ready`` is set."""
+
+    def __init__(self, client: Client, address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.is_ready = False
+        monkeypatch.setattr(shared_registration, "check_of", lambda *_: self._check)
+        self.worker = create(client, address, check="/readyz", check_interval=0.01, check_timeout=SECONDS_MAX)
+
+    async def _check(self) -> bool:
+        return self.is_ready
+
+    @property
+    def outcome(self) -> tuple[bool, bool]:
+        return self.worker.is_accepted, self.worker.is_refused
+
+
+@pytest_asyncio.fixture
+async def readiness(client: Client, endpoint: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Readiness]:
+    readiness = Readiness(client, endpoint, monkeypatch)
+    yield readiness
+    await readiness.worker.close()
+
+
+async def test_unready_worker_is_accepted_after_one_dry_run_that_stores_nothing(
+    readiness: Readiness, kv: Client, requests: Requests
+) -> None:
+    assert readiness.outcome == (False, False)
+    await readiness.worker.open()
+    await eventually(lambda: readiness.outcome == (True, False))
+    await run_ready_tasks()
+    assert requests.sent == ["Txn"]
+    assert not await kv.range("", prefix=True)
+
+
+async def test_rejection_after_a_dry_run_ends_the_acceptance_until_a_write_succeeds(
+    readiness: Readiness, requests: Requests
+) -> None:
+    await readiness.worker.open()
+    await eventually(lambda: readiness.worker.is_accepted)
+    is_permitted = asyncio.Event()
+    requests.fail("Txn", ClientError(Code.PERMISSION_DENIED, "permission denied"))
+    requests.before("Txn", is_permitted.wait)
+    readiness.is_ready = True
+    await eventually(lambda: requests.sent.count("Txn") == 3)
+    assert (readiness.outcome, requests.backoffs) == ((False, True), [1])
+    is_permitted.set()
+    await readiness.worker.registered(timeout=SECONDS_MAX)
+    assert readiness.outcome == (True, False)
 
 
 async def test_worker_that_never_registered_leaves_without_a_request(server: Server) -> None:
