@@ -19,10 +19,11 @@ from recipes.errors import client_error
 from recipes.service import loop_watchdog, problem_record
 from recipes.service.loop_watchdog import BLOCKED_SECONDS, CHECKS
 from recipes.service.problem_record import decode_problems
+from recipes.service.store_poll import StorePoll
 from recipes.testing import EmbeddedNode
 from tests.support.clock import Clock
 from tests.support.interceptor import Request, intercept
-from tests.support.waiting import SECONDS_MAX, eventually, until
+from tests.support.waiting import SECONDS_MAX, eventually, run_ready_tasks, until
 
 pytestmark = pytest.mark.slow
 
@@ -209,6 +210,35 @@ async def test_session_that_is_tied_to_a_blocked_loop_still_expires(
         checks.make(CHECKS + 1)
         until(lambda: stored_causes(operator))
         until(session.lost.is_set)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("responds", [False, True])
+async def test_blocked_loop_fails_readiness_and_fails_liveness_only_if_the_store_responds(
+    svc: Service, checks: Checks, monkeypatch: pytest.MonkeyPatch, responds: bool
+) -> None:
+    has_polled = threading.Event()
+
+    async def poll(self: StorePoll, *_: object) -> None:
+        self.responds = responds
+        has_polled.set()
+        await asyncio.Event().wait()
+
+    def probes() -> tuple[bool, bool]:
+        return svc.health().live, svc.health().ready
+
+    monkeypatch.setattr(StorePoll, "run", poll)
+    async with svc:
+        checks.make(CHECKS + 1)
+        until(has_polled.is_set)
+        assert probes() == (not responds, False)
+        await run_ready_tasks()
+        assert probes() == (True, True)
+        checks.make(1)
+        until(lambda: not is_reporting())
+        # The loop has not responded to this check yet, but the earlier block is over.
+        checks.make(1)
+        assert probes() == (True, True)
 
 
 @pytest.mark.asyncio

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -13,6 +14,7 @@ from opentelemetry.sdk.metrics import MeterProvider
 from prometheus_client import REGISTRY, CollectorRegistry, generate_latest
 
 from recipes import Client, Delivery, Election, Service, Topic
+from recipes._runtime import instruments
 from recipes.service import metrics
 from recipes.testing.plugin import kv_env, kv_service
 from tests.recipes.service.probing import Scrape
@@ -144,3 +146,41 @@ async def test_forked_child_counts_from_zero() -> None:
     counter.add(3)
     counter.after_fork()
     assert [sample.value for sample in counter.family().samples] == [0]
+
+
+async def test_forked_child_has_empty_histograms_and_goes_on_using_its_recorders() -> None:
+    histogram = metrics.begin_recording().batch_size
+    record = instruments.recorder_of(histogram, {})
+    record(1)
+    histogram.after_fork()
+    record(3)
+    found = scrape(metrics.process_registry())
+    assert [found.values(f"recipes_batch_size_{name}") for name in ("count", "sum")] == [[1], [3]]
+    assert found.values("recipes_batch_size_bucket")[:4] == [0, 0, 1, 1]
+
+
+async def test_histogram_counts_a_value_above_its_last_bound_and_writes_bounds_as_floats() -> None:
+    registry = metrics.process_registry()
+    for seconds in (0.5, 2, 7200):
+        instruments.instruments().lock_wait.record(seconds, {})
+    found = scrape(registry)
+    buckets = {bound: found.values("recipes_lock_wait_seconds_bucket", le=bound) for bound in ("0.5", "5.0", "+Inf")}
+    assert buckets == {"0.5": [1], "5.0": [2], "+Inf": [3]}
+    assert found.values("recipes_lock_wait_seconds_count") == [3]
+    assert found.values("recipes_lock_wait_seconds_sum") == [7202.5]
+
+
+async def test_candidacy_is_exported_by_a_provider_before_anything_else_is_recorded(provider: MeterProvider) -> None:
+    candidate = object()
+    instruments.report_candidacy(candidate, "planner", lambda: True)
+    try:
+        assert scrape(REGISTRY).values("recipes_leader", recipes_election="planner") == [1]
+    finally:
+        instruments.forget_candidacy(candidate)
+
+
+async def test_own_metrics_count_as_a_provider_also_without_opentelemetry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "opentelemetry")
+    assert not instruments.has_provider()
+    metrics.begin_recording()
+    assert instruments.has_provider()

@@ -7,7 +7,7 @@ import multiprocessing
 import socket
 import threading
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass, replace
 from types import SimpleNamespace
@@ -17,6 +17,7 @@ from prometheus_client import REGISTRY
 from tornado.web import RequestHandler
 
 from kvserver.errors import Code
+from kvserver.metrics import CONTENT_TYPE
 from recipes import Client, ClientError, Service, UnavailableError
 from recipes._runtime import instruments
 from recipes.client import retry
@@ -25,6 +26,7 @@ from recipes.service import store_poll
 from recipes.service.child_probes import combine
 from recipes.service.health import BLOCKED, DRAINING, REFUSED, STARTING, Verdicts
 from recipes.service.metrics import Collector
+from recipes.service.probes import OwnProcess, ProbeServer, call_on_daemon_thread
 from recipes.testing import FaultProxy
 from tests.recipes.integrations import tornado_server
 from tests.recipes.service.probing import Scrape, get
@@ -254,6 +256,24 @@ async def test_forked_child_does_not_keep_the_port_open(svc: Service) -> None:
         child.join()
 
 
+@needs_linux("fork")
+@pytest.mark.processes
+async def test_forked_child_that_leaves_the_block_does_not_wait_for_the_parents_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("recipes.service.probes.CLOSE_SECONDS_MAX", 10 * SECONDS_MAX)
+    port = free_port()
+    with ProbeServer(f"127.0.0.1:{port}", OwnProcess(Service("shop").health)) as server:
+        child = multiprocessing.get_context("fork").Process(target=server.__exit__)
+        child.start()
+        try:
+            await eventually(lambda: child.exitcode == 0)
+        finally:
+            child.kill()
+            child.join()
+        assert await get(f"http://127.0.0.1:{port}/livez") == (200, "ok")
+
+
 async def test_collector_that_hangs_does_not_delay_the_probes(svc: Service) -> None:
     entered, released = threading.Event(), threading.Event()
     collector = Collector(lambda: entered.set() or (released.wait(SECONDS_MAX) and []))
@@ -272,6 +292,56 @@ async def test_collector_that_hangs_does_not_delay_the_probes(svc: Service) -> N
     finally:
         released.set()
         REGISTRY.unregister(collector)
+
+
+@pytest.fixture
+def probe_port() -> Iterator[int]:
+    """The port of a probe server whose service has not started."""
+    port = free_port()
+    with ProbeServer(f"127.0.0.1:{port}", OwnProcess(Service("shop").health)):
+        yield port
+
+
+def exchange(port: int, requests: bytes) -> bytes:
+    """Send raw requests, and return all that the server sends before it closes the connection."""
+    with socket.create_connection(("127.0.0.1", port), SECONDS_MAX) as connection, connection.makefile("rb") as stream:
+        connection.sendall(requests)
+        return stream.read()
+
+
+async def test_connection_gets_one_plain_response_that_does_not_name_the_server(probe_port: int) -> None:
+    head, _, body = exchange(probe_port, b"GET /livez HTTP/1.1\r\nHost: shop\r\n\r\n" * 2).partition(b"\r\n\r\n")
+    headers = dict(line.split(": ") for line in head.decode().splitlines()[1:])
+    assert body == b"ok\n"
+    assert headers.keys() == {"Connection", "Content-Length", "Content-Type", "Date"}
+    assert (headers["Connection"], headers["Content-Type"]) == ("close", CONTENT_TYPE)
+
+
+@pytest.mark.parametrize(("body", "status"), [(b"", b"200"), (b"x", b"400")])
+async def test_request_with_a_body_is_rejected(probe_port: int, body: bytes, status: bytes) -> None:
+    request = b"GET /livez HTTP/1.1\r\nHost: shop\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+    assert exchange(probe_port, request).split()[1] == status
+
+
+async def test_metrics_are_recorded_before_the_first_scrape(probe_port: int) -> None:
+    instruments.instruments().lost_sessions.add(1)
+    _, text = await get(f"http://127.0.0.1:{probe_port}/metrics")
+    assert Scrape(text).values("recipes_sessions_lost_total") == [1]
+
+
+async def test_idle_connection_is_closed_with_the_port() -> None:
+    port = free_port()
+    with socket.socket() as idle:
+        idle.settimeout(SECONDS_MAX)
+        with ProbeServer(f"127.0.0.1:{port}", OwnProcess(Service("shop").health)):
+            idle.connect(("127.0.0.1", port))
+            # Connections are accepted in order, so this response shows that the idle one was accepted.
+            assert await get(f"http://127.0.0.1:{port}/livez") == (200, "ok")
+        assert idle.recv(1) == b""
+
+
+async def test_collector_runs_on_a_thread_that_does_not_keep_the_process_alive() -> None:
+    assert await call_on_daemon_thread(lambda: threading.current_thread().daemon)
 
 
 @pytest.mark.parametrize("probes", [0, 65536, True, "", "localhost", "::1:80", "http://127.0.0.1:9464", 1.5])
@@ -297,6 +367,7 @@ async def test_port_in_use_fails_before_the_start(svc: Service) -> None:
         ([STARTING, DRAINING], DRAINING),
         ([STARTING, "", REFUSED], REFUSED),
         (["", BLOCKED], BLOCKED),
+        ([REFUSED, BLOCKED], REFUSED),
     ],
 )
 async def test_parent_is_ready_if_one_child_is_and_none_has_a_fault(children: list[str], expected: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import sys
 import types
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from recipes import ClientError, Service, sync
 from recipes.service.process import application_server, starting_worker
 from recipes.service.shutdown import Coordinator
 from tests.support.processes import free_port
+from tests.support.virtual_time import elapsed, in_virtual_time
 from tests.support.waiting import eventually
 
 WAITS = "service shop waits for its settings"
@@ -123,3 +125,63 @@ def test_only_a_worker_that_does_not_serve_yet_waits(
         monkeypatch.setitem(sys.modules, name, types.ModuleType(name))
     caller = module_with(monkeypatch, f"{server}.server", "Server", started=is_started)
     assert caller.run(application_server.is_starting_worker) is waits
+
+
+@pytest.mark.parametrize(("age", "is_replacement"), [(1, False), (2, False), (3, True)])
+def test_gunicorn_worker_is_a_replacement_if_its_number_exceeds_the_worker_count(
+    gunicorn: Any, age: int, is_replacement: bool
+) -> None:
+    gunicorn.cfg.workers = 2
+    gunicorn.age = age
+    assert gunicorn.run(application_server.is_replacement_worker) is is_replacement
+
+
+@pytest.mark.parametrize(
+    ("process", "is_replacement"), [("MainProcess", False), ("SpawnProcess-2", False), ("SpawnProcess-3", True)]
+)
+def test_uvicorn_worker_is_a_replacement_if_its_number_exceeds_the_worker_count(
+    monkeypatch: pytest.MonkeyPatch, process: str, is_replacement: bool
+) -> None:
+    monkeypatch.setattr(multiprocessing.current_process(), "name", process)
+    uvicorn = module_with(monkeypatch, "uvicorn.server", "Server", config=types.SimpleNamespace(workers=2))
+    assert uvicorn.run(application_server.is_replacement_worker) is is_replacement
+    assert not application_server.is_replacement_worker()
+
+
+@in_virtual_time()
+async def test_worker_sends_heartbeats_only_during_an_outage_and_only_until_its_deadline(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    beats = []
+    gunicorn = module_with(monkeypatch, "gunicorn.workers.base", "Worker", notify=lambda: beats.append(elapsed()))
+    asgi = module_with(monkeypatch, "gunicorn.workers.gasgi", "ASGIWorker")
+    monkeypatch.setattr(starting_worker, "outage_note", lambda _: "no server responds" if elapsed() >= 19 else "")
+    worker = gunicorn.run(lambda: asgi.run(lambda: starting_worker.StartingWorker(is_blocking=False)))
+    await worker.keep_alive(None)
+    assert (beats, elapsed(), worker.is_overdue) == ([19, 19.5], 20, True)
+
+
+@pytest.mark.parametrize(
+    ("module", "is_blocking"), [("gunicorn.workers.gasgi", True), ("uvicorn.server", False), ("uvicorn.server", True)]
+)
+@in_virtual_time()
+async def test_worker_whose_server_does_not_abandon_the_start_has_no_deadline(
+    monkeypatch: pytest.MonkeyPatch, module: str, is_blocking: bool
+) -> None:
+    monkeypatch.setattr(starting_worker, "outage_note", lambda _: "no server responds")
+    worker = module_with(monkeypatch, module, "Server").run(
+        lambda: starting_worker.StartingWorker(is_blocking=is_blocking)
+    )
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(worker.keep_alive(None), 100)
+
+
+def test_async_exit_stops_the_loop_without_returning_to_the_lifespan() -> None:
+    returned = []
+
+    async def lifespan() -> None:
+        returned.append(await starting_worker.exit_worker_loop())
+
+    with pytest.raises(SystemExit):
+        asyncio.run(lifespan())
+    assert returned == []
