@@ -9,19 +9,23 @@ import os
 import shutil
 import socket
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, field_validator
+from pydantic_settings import BaseSettings
 
+from kvserver.proto import rpc_pb2
 from recipes import Cache, Client, ConfigInvalidError, ConfigStore, Service
 from recipes.config import reader_record
 from recipes.config.internals import readers_of
 from recipes.config.keys import readers_prefix
-from recipes.config.reporting.status import Progress, encode_record
+from recipes.config.reporting.status import Progress, encode_record, read_reports
 from recipes.ctl.inventory.permissions import permissions
 from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 from tests.recipes.leases import revoke_unannounced
+from tests.support.interceptor import Request, intercept
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
@@ -277,3 +281,67 @@ async def test_schemas_and_records_are_stored_again_after_the_store_is_wiped() -
                 await shows(kv, ("shop", 0, "current"))
                 for key in ("c", "common"):
                     await eventually(ConfigStore(kv, key).schema)
+
+
+class Converted(Settings):
+    @field_validator("size")
+    @classmethod
+    def _in_bytes(cls, size: int) -> int:
+        return size * 8
+
+
+class FromEnvironment(BaseSettings, env_prefix="STATUS_"):
+    size: int = 4
+
+
+@pytest.mark.one_server_suffices
+@pytest.mark.parametrize(
+    ("model", "is_stored", "expected"),
+    [
+        (Settings, False, {(("size",), "7")}),
+        (Settings, True, set()),
+        (Converted, False, set()),
+        (FromEnvironment, False, set()),
+    ],
+)
+async def test_process_reports_its_default_only_until_a_version_exists_and_only_if_it_is_literal(
+    kv: Client, declare: Declare, model: type[BaseModel], is_stored: bool, expected: set[object]
+) -> None:
+    async def reported(key: str) -> list[frozenset[object]]:
+        records = await kv.range(readers_prefix(key), prefix=True)
+        return [report.presets for report in read_reports(records, (), 0, 0)]
+
+    if is_stored:
+        await ConfigStore(kv, "c").publish({"size": 5})
+    svc, _ = declare("shop", model(size=7), base="common")
+    async with svc:
+        for key in ("c", "common"):
+            await eventually(partial(reported, key))
+        assert (await reported("c"), await reported("common")) == ([expected], [set()])
+
+
+@pytest.mark.one_server_suffices
+@pytest.mark.parametrize("is_rejected", [False, True], ids=["no document", "rejected document"])
+async def test_update_asks_for_a_single_key_to_learn_whether_services_read_the_configuration(
+    kv: Client, declare: Declare, monkeypatch: pytest.MonkeyPatch, is_rejected: bool
+) -> None:
+    limits = []
+
+    async def record(request: Request) -> bytes:
+        if request.name == "Range" and readers_prefix("c").encode() in request.message:
+            read = rpc_pb2.RangeRequest.FromString(request.message)
+            limits.extend([read.limit] if read.keys_only else [])
+        return await request.send()
+
+    store = ConfigStore(kv, "c")
+    accepted = await store.publish({"size": 5}) if is_rejected else 0
+    svc, _ = declare("billing", Strict())
+    async with svc:
+        if is_rejected:
+            await kv.put("c", {"size": 50})
+            await shows(kv, ("billing", accepted, "rejected"))
+            await eventually(store.refusals)
+        await eventually(lambda: readers_of(store))
+        intercept(monkeypatch, kv, record)
+        await store.update({"debug": True})
+    assert set(limits) == {1}

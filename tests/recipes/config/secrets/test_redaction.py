@@ -193,3 +193,36 @@ def test_url_password_is_redacted_without_a_schema_and_restored_after_an_edit(fo
     mask.learn([KeyValue(key=f"c.{format}@schema".encode(), value=b"{}")])
     assert b"s3cret" not in mask.render(f"c.{format}".encode(), stored.encode())
     assert b"s3cret" not in mask.render(f"c.{format}/dsn".encode(), fields["dsn"].encode())
+
+
+ALIASED = "pin: &p 1234\nspare: *p\nother: *p\n"
+
+
+@pytest.mark.parametrize(
+    ("document", "format", "detached"),
+    [
+        ("pin: 5\nspare: 1234\nother: 1234", "yaml", [("other",), ("spare",)]),
+        ("pin: &p 5\nspare: 1234\nother: *p", "yaml", [("spare",)]),
+        ("pin: 5", "yaml", []),
+        ("pin: [", "yaml", []),
+        ('{"pin": 5, "spare": 1234}', "json", []),
+    ],
+)
+def test_former_alias_of_a_secret_is_detached_while_its_field_exists(
+    document: str, format: DocumentFormat, detached: list[tuple[str, ...]]
+) -> None:
+    assert Redactor().with_paths([("pin",)]).detached(ALIASED, document, format) == detached
+
+
+def test_secret_that_is_no_longer_a_top_level_key_does_not_hide_the_whole_document() -> None:
+    shown = Redactor().with_paths([("pin",)]).render("pin: 5\nhost: db", "yaml", before="pin: &p abcd\n*p : 1")
+    assert read_document(shown, "yaml")["host"] == "db"
+
+
+def test_former_alias_is_hidden_in_the_comparison_with_the_version_that_had_it() -> None:
+    assert "1234" not in Redactor().with_paths([("pin",)]).render("pin: 5\nspare: 1234", "yaml", before=ALIASED)
+
+
+def test_short_secret_that_is_a_key_hides_only_the_mapping_with_that_key() -> None:
+    shown = Redactor().with_paths([("pin",)]).render("pin: &p abc\ndb: {host: main, users: {*p : 1}}", "yaml")
+    assert read_document(shown, "yaml")["db"] == {"host": "main", "users": "<secret>"}

@@ -5,18 +5,25 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 from pydantic import Field, SecretStr, StrictInt, create_model
-from pydantic_settings import BaseSettings
+from pydantic_settings import BaseSettings, SecretsSettingsSource
 
 from recipes import Client, sync
 from recipes.config.internals import reader_record, readers_of, service_config
 from recipes.config.json_schema.bases import Base
 from recipes.config.model.binding import Binding, raw_of
 from recipes.config.reading.loader import LoadedConfig, Loader
-from recipes.config.secrets.settings_sources import strings_skip_sources
+from recipes.config.secrets.settings_sources import (
+    as_directories,
+    create_without_files,
+    from_files,
+    own_directories,
+    strings_skip_sources,
+)
 from tests.recipes.config.commands import config
 from tests.recipes.config.network import problems_of
 from tests.recipes.ctl.admin.test_admin import Kvctl
@@ -176,3 +183,46 @@ def test_tree_ignores_an_invalid_environment_with_a_warning(
     monkeypatch.setenv("SERVER_PORT", "not a number")
     assert read_tree(Server).port == 80
     assert "ignores the environment" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("option", "directories"),
+    [(None, []), ("", []), ("run", ["run"]), (Path("run"), [Path("run")]), (("run", "etc"), ["run", "etc"])],
+)
+def test_secrets_dir_may_be_one_directory_several_or_none(option: Any, directories: list[Any]) -> None:
+    assert as_directories(option) == directories
+
+
+@pytest.mark.parametrize("content", [b"\xff", b"{"], ids=["not text", "not JSON"])
+def test_broken_file_is_named_and_the_other_files_are_read(tmp_path: Path, content: bytes) -> None:
+    class Shop(BaseSettings, secrets_dir=tmp_path):
+        limits: dict[str, int] = {}
+        shop_token: str = ""
+
+    (tmp_path / "limits").write_bytes(content)
+    (tmp_path / "shop_token").write_text("s3cret")
+    assert from_files(Shop) == ({"shop_token": "s3cret"}, {"limits"})
+
+
+def test_values_of_other_sources_are_not_attributed_to_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Shop(BaseSettings, secrets_dir=tmp_path, env_prefix="shop_"):
+        region: str = ""
+        token: str = ""
+
+    monkeypatch.setenv("SHOP_REGION", "eu")
+    (tmp_path / "shop_token").write_text("s3cret")
+    assert from_files(Shop) == ({"token": "s3cret"}, set())
+
+
+def test_class_with_its_own_source_of_files_can_be_given_other_contents(tmp_path: Path) -> None:
+    class Shop(BaseSettings):
+        shop_token: str = ""
+        page_size: int = 10
+
+        @classmethod
+        def settings_customise_sources(cls, settings_cls: Any, init_settings: Any, **_: Any) -> Any:
+            return init_settings, SecretsSettingsSource(settings_cls, tmp_path)
+
+    (tmp_path / "shop_token").write_text("half written")
+    assert own_directories(Shop) == [tmp_path]
+    assert create_without_files(Shop, {"page_size": 5}, {"shop_token": "kept"}) == Shop(shop_token="kept", page_size=5)
