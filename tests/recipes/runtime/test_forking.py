@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from recipes import ForkedError
-from recipes._runtime.event_loops.forking import Origin, after_fork_hooks, register_after_fork
+from recipes._runtime.event_loops.forking import Origin, after_fork_hooks, is_fork_noticed_late, register_after_fork
 from tests.support.platforms import needs_fork
 
 
@@ -77,3 +77,14 @@ def test_forked_child_resets_every_registered_object_before_it_resumes_any() -> 
 
     in_child(child)
     assert happened == []
+
+
+@needs_fork
+def test_ordinary_fork_is_noticed_immediately() -> None:
+    origin = Origin()
+
+    def check() -> None:
+        assert (origin.was_forked(), is_fork_noticed_late()) == (True, False)
+
+    in_child(check)
+    assert not origin.was_forked()

@@ -9,6 +9,7 @@ import platform
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from types import ModuleType
@@ -18,7 +19,7 @@ import pytest
 
 import recipes
 from recipes import sync
-from recipes._core.mirror import abandonment
+from recipes._core.mirror import abandonment, prefix_mirror
 from tests.support.platforms import needs_fork
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
@@ -182,6 +183,34 @@ def test_blocking_view_does_not_warn_in_an_outage_or_in_a_child_forked_during_on
     with sync.Client(unreachable) as kv, sync.Registry(kv).discover("web", wait=False) as view:
         assert (view.stale_seconds > 0, causes(caplog)) == (True, [])
         assert in_child(lambda: (view.stale_seconds > 0, causes(caplog))) == "(True, [])"
+
+
+@needs_fork
+@pytest.mark.parametrize(("seconds", "waits"), [(0, 1), (1.5, 1), (2, 0), (3, 0)])
+def test_only_the_first_read_within_two_seconds_of_a_late_noticed_fork_waits(
+    unreachable: str, monkeypatch: pytest.MonkeyPatch, seconds: float, waits: int
+) -> None:
+    def read_twice() -> list[float]:
+        monkeypatch.setattr(prefix_mirror, "now", lambda: 1000 + seconds)
+        assert view.available == view.available == ()
+        return deadlines
+
+    deadlines = []
+    with sync.Client(unreachable) as kv, sync.Registry(kv).discover("web", wait=False) as view:
+        monkeypatch.setattr(abandonment, "now", lambda: 1000)
+        monkeypatch.setattr(prefix_mirror, "is_fork_noticed_late", lambda: True)
+        monkeypatch.setattr(prefix_mirror, "resume_in_background", lambda *args: deadlines.append(args[-1]))
+        assert in_child(read_twice) == repr([1002.0] * waits)
+
+
+def test_read_of_a_view_that_is_being_updated_skips_the_checks_for_a_fork(
+    endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with sync.Client(endpoint, namespace=namespace) as kv, SETTINGS.create(sync, kv) as settings:
+        checking_threads = []
+        monkeypatch.setattr(prefix_mirror, "notice_fork", lambda: checking_threads.append(threading.current_thread()))
+        assert settings.current == Settings()
+        assert threading.current_thread() not in checking_threads
 
 
 def test_view_does_not_warn_within_the_grace_period(
