@@ -6,7 +6,7 @@ import subprocess
 import sys
 from dataclasses import dataclass
 from datetime import date
-from enum import Enum
+from enum import Enum, StrEnum
 from typing import Any, Generic, Literal, TypeVar
 
 import pytest
@@ -166,3 +166,12 @@ async def test_topic_stm_and_config_store_serialize_structured_values(kv: Client
     assert (await kv.get("letter")).json(Letter) == LETTER
     await ConfigStore(kv, "app.toml").publish({"size": 3})
     assert (await kv.get("app.toml")).text == "size = 3\n"
+
+
+class Colour(StrEnum):
+    RED = "red"
+
+
+@pytest.mark.parametrize("value", ["red", Colour.RED, b"red", bytearray(b"red"), memoryview(b"red")])
+def test_text_and_bytes_of_any_type_are_stored_unchanged(value: Any) -> None:
+    assert (to_value(value), type(to_value(value))) == (b"red", bytes)

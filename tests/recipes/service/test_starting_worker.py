@@ -15,7 +15,8 @@ import pytest
 from recipes import ClientError, Service, sync
 from recipes.service.process import application_server, starting_worker
 from recipes.service.shutdown import Coordinator
-from tests.support.processes import free_port
+from recipes.testing import EmbeddedNode
+from tests.support.processes import free_port, refusing_port
 from tests.support.virtual_time import elapsed, in_virtual_time
 from tests.support.waiting import eventually
 
@@ -69,6 +70,32 @@ def test_waiting_worker_reports_to_gunicorn_and_its_own_stop_ends_only_the_wait(
         await starting
 
     gunicorn.run(lambda: asyncio.run(main()))
+
+
+def test_worker_that_has_read_its_settings_leaves_a_signal_to_its_server(
+    gunicorn: Any, node: EmbeddedNode, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> bool:
+        svc = Service("shop", endpoints=node.endpoint, namespace=namespace)
+        svc.config("c", Settings, default=Settings())
+        async with svc:
+            return svc.health().started
+
+    monkeypatch.setattr(Coordinator, "is_signalled", True)
+    assert gunicorn.run(lambda: asyncio.run(main()))
+
+
+def test_replacement_worker_is_ready_although_it_cannot_register(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        unreachable = f"127.0.0.1:{refusing_port()}"
+        svc = Service("shop", endpoints=unreachable)
+        svc.register(address=unreachable, check=None, drain=0)
+        async with svc:
+            await eventually(lambda: svc.health().ready)
+
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "50ms")
+    monkeypatch.setattr("recipes.service.runtime.is_replacement_worker", lambda: True)
+    asyncio.run(main())
 
 
 def test_start_during_a_request_fails(gunicorn: Any, service: Any) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from recipes.config.internals import reader_record, readers_of, service_config
 from recipes.config.json_schema.bases import Base
 from recipes.config.model.binding import Binding, raw_of
 from recipes.config.reading.loader import LoadedConfig, Loader
+from recipes.config.reading.reload_problems import ReloadProblems
 from recipes.config.secrets.settings_sources import (
     as_directories,
     create_without_files,
@@ -27,6 +29,7 @@ from recipes.config.secrets.settings_sources import (
 from tests.recipes.config.commands import config
 from tests.recipes.config.network import problems_of
 from tests.recipes.ctl.admin.test_admin import Kvctl
+from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
 __all__ = ["config"]
@@ -79,6 +82,16 @@ async def test_process_is_not_current_while_it_never_sees_a_stored_field(
         await eventually(lambda: has_state("current"))
         assert problems_of(kv) == []
         await record.close()
+
+
+def test_problem_of_an_unread_field_is_inherited_by_a_forked_child_and_ends_with_its_configuration() -> None:
+    client = Client(f"127.0.0.1:{refusing_port()}")
+    problems = ReloadProblems(client, logging.getLogger("recipes.config"), "c", is_tree=False)
+    problems.report_unread("checkout cannot take effect")
+    client._problems.after_fork()
+    assert problems_of(client) == [("config_not_applied", "configuration c")]
+    problems.discard()
+    assert problems_of(client) == []
 
 
 def test_nested_class_is_reported_only_if_a_document_has_values_for_it() -> None:
