@@ -330,7 +330,8 @@ async def test_update_asks_for_a_single_key_to_learn_whether_services_read_the_c
     async def record(request: Request) -> bytes:
         if request.name == "Range" and readers_prefix("c").encode() in request.message:
             read = rpc_pb2.RangeRequest.FromString(request.message)
-            limits.extend([read.limit] if read.keys_only else [])
+            if read.keys_only:
+                limits.append(read.limit)
         return await request.send()
 
     store = ConfigStore(kv, "c")

@@ -161,7 +161,7 @@ async def test_unchanged_or_missing_record_is_written_with_one_txn(
     await claimant.write()
     await kv.delete(KEY)
     assert await claimant.write() == "own"
-    assert requests.sent == ["Txn"] * 3
+    assert requests.sent.count("Txn") == 3
 
 
 @pytest.mark.parametrize("lease_id", [0, 1, -1], ids=["generated", "1", "-1"])

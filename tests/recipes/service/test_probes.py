@@ -329,7 +329,8 @@ async def test_metrics_are_recorded_before_the_first_scrape(probe_port: int) -> 
     assert Scrape(text).values("recipes_sessions_lost_total") == [1]
 
 
-async def test_idle_connection_is_closed_with_the_port() -> None:
+async def test_idle_connection_is_closed_with_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("recipes.service.probes.CLOSE_SECONDS_MAX", SECONDS_MAX)
     port = free_port()
     with socket.socket() as idle:
         idle.settimeout(SECONDS_MAX)

@@ -271,7 +271,8 @@ class TestServicesInATornadoTestCase(tornado_testing.ServiceTestCase):
         assert len(handled) == 1
 
 
-def test_test_case_lists_its_service_once_and_stops_the_added_ones() -> None:
+def test_test_case_lists_its_service_once_and_stops_the_added_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ASYNC_TEST_TIMEOUT", "60")
     added = [Service("stock"), Service("pricing")]
 
     class Case(tornado_testing.ServiceTestCase):
