@@ -144,3 +144,25 @@ def test_snapshot_from_the_leader_fails_a_running_read_and_replaces_the_indexes(
     with pytest.raises(StateReplacedError):
         run(read)
     assert store.range(b"t/", b"t0", OLDEST) == expected
+
+
+def test_sorting_a_new_index_takes_one_step_for_each_slice_of_revisions(monkeypatch):
+    def steps_of_first_page(slice_records):
+        monkeypatch.setattr(mod_order, "SLICE_RECORDS", slice_records)
+        return steps(topic(2000), OLDEST)
+
+    monkeypatch.setattr(mod_order, "_BUCKET_REVISIONS", 100)
+    assert steps_of_first_page(200) - steps_of_first_page(1000) == 2000 // 200 - 2000 // 1000
+
+
+def test_page_that_is_exactly_full_after_a_slice_pauses_and_notices_a_snapshot_from_the_leader():
+    store = topic(2000)
+    store.range(b"t/", b"t0", OLDEST)
+    options = OLDEST._replace(limit=mod_order.SLICE_RECORDS)
+    steps_of_shorter_page = steps(store, options._replace(limit=options.limit - 1))
+    assert steps(store, options) > steps_of_shorter_page
+    read = store.range_slices(b"t/", b"t0", options)
+    next(read), next(read)
+    store.adopt(Store())
+    with pytest.raises(StateReplacedError):
+        run(read)

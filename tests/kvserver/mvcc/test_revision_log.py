@@ -54,6 +54,20 @@ def test_get_each_equals_get_in_dense_and_sparse_chunks_and_in_any_order() -> No
         assert list(log.get_each(revisions)) == [log.get(revision) for revision in revisions]
 
 
+@pytest.mark.parametrize("chunks", [1, 4])
+def test_get_each_looks_up_a_dense_chunk_once_in_either_direction(chunks: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    count = chunks * revision_log.CHUNK_ENTRIES
+    log = filled(count)
+    lookups = []
+    get = RevisionLog.get
+    monkeypatch.setattr(RevisionLog, "get", lambda log, revision: lookups.append(revision) or get(log, revision))
+    ascending = range(2, 2 + count)
+    for revisions in (ascending, ascending[::-1]):
+        lookups.clear()
+        assert list(log.get_each(revisions)) == [record(revision) for revision in revisions]
+        assert len(lookups) == chunks
+
+
 def test_mvcc_revision_log_finds_and_removes_single_records_of_a_multi_key_txn() -> None:
     log = RevisionLog(2)
     entry = (record(2, b"a"), record(2, b"b"))

@@ -16,6 +16,7 @@ from kvserver.node.core import log_records
 from kvserver.node.core.membership import Member, addition, promotion, removal
 from kvserver.node.core.quota.stall_detector import STALLED, StallDetector
 from kvserver.proto import rpc_pb2 as pb
+from kvserver.proto.space_pb2 import SpaceStatus
 from tests.kvserver.node.cluster import Cluster, request, running
 from tests.kvserver.node.shell import MEMBER, Shell, Ticket, put, txn
 from tests.kvserver.node.test_authorization import DENIED, Client, do, guarded, told
@@ -114,6 +115,20 @@ def test_overwrites_keep_succeeding_near_the_quota_when_the_oldest_revisions_are
         assert accepts(shell, put(b"live/%d" % number))
     for _ in range(50):
         assert accepts(shell, put(b"k", bytes(20_000)))
+
+
+def test_status_reports_the_live_bytes_without_the_history() -> None:
+    def live_bytes() -> int:
+        ticket = Ticket(shell)
+        shell.service.status(pb.StatusRequest(), ticket)
+        return ticket.answer(SpaceStatus).live_bytes
+
+    shell = member()
+    # A client reads 0 as a server that does not report its live bytes.
+    assert live_bytes() > 0
+    for _ in range(3):
+        assert accepts(shell, put(b"k", bytes(20_000)))
+    assert live_bytes() == pytest.approx(20_000, rel=0.1)
 
 
 def test_status_reports_the_stores_share_of_the_memory_if_that_is_below_the_quota() -> None:

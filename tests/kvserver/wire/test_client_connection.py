@@ -10,7 +10,7 @@ from hpack import Decoder, Encoder
 from kvserver.errors import Code
 from kvserver.wire.client_connection import CallStream, ClientConnection
 from kvserver.wire.errors import GrpcError, UsageError
-from kvserver.wire.frames import ErrorCode
+from kvserver.wire.frames import SETTINGS_KVSERVER, ErrorCode
 from kvserver.wire.limits import WireLimits
 from tests.kvserver.wire.raw import (
     CONTINUATION,
@@ -616,3 +616,37 @@ def test_grpc_client_tolerates_one_server_ping_per_call_but_disconnects_on_a_pin
     for _ in range(200):
         client.feed(frame(PING, 0, 0, b"flooding"))
     assert client.machine.closing
+
+
+@pytest.mark.parametrize(("size", "frame_sizes"), [(16_379, [16_384]), (16_380, [16_384, 1])])
+def test_request_is_split_at_the_servers_frame_size(size: int, frame_sizes: list[int]) -> None:
+    client = Client()
+    client.unary(bytes(size))
+    assert [len(item.payload) for item in of(client.out(), DATA) if item.payload] == frame_sizes
+
+
+def test_small_request_with_headers_that_exceed_a_frame_sends_a_continuation() -> None:
+    client = Client()
+    client.machine.start_unary(Outcome(), b"/a.B/C", b"hi", None, ((b"token", b"~" * 17_000),))
+    sent = client.machine.data_to_send()
+    first_frame_bytes = int.from_bytes(sent[:3])
+    assert first_frame_bytes <= 16_384
+    assert sent[9 + first_frame_bytes + 3] == CONTINUATION
+
+
+def test_stream_counts_the_bytes_of_a_response_that_is_still_incomplete() -> None:
+    client = Client()
+    stream = Recorder(client.machine)
+    client.machine.start_stream(stream, b"/a.B/S")
+    client.out()
+    client.feed(client.initial(1))
+    assert stream.received_bytes == 0
+    client.feed(frame(DATA, 0, 1, message(bytes(100))[:30]))
+    assert (stream.received_bytes, stream.messages) == (30, [])
+
+
+@pytest.mark.parametrize("is_kvserver", [False, True])
+def test_connection_is_direct_only_if_the_server_has_identified_itself_as_kvserver(is_kvserver: bool) -> None:
+    client = Client(greeting=settings((SETTINGS_KVSERVER, 1)) if is_kvserver else settings())
+    client.feed(settings((3, 1000)))
+    assert client.machine.is_direct is is_kvserver

@@ -138,3 +138,13 @@ def test_message_assembler_rejects_a_compressed_message_without_an_encoding() ->
     with pytest.raises(GrpcError) as caught:
         list(MessageAssembler(100).feed(b"\x01\x00\x00\x00\x01x"))
     assert caught.value.code == Code.INTERNAL
+
+
+@pytest.mark.parametrize("following", [b"", b"d"])
+@pytest.mark.parametrize("cut", range(1, 8))
+def test_message_assembler_holds_nothing_after_a_message_in_two_parts(cut: int, following: bytes) -> None:
+    assembler = MessageAssembler(100)
+    stream = frame_message(b"abc")
+    assert list(assembler.feed(stream[:cut])) == []
+    assert (list(assembler.feed(stream[cut:])), assembler.held_bytes) == ([b"abc"], 0)
+    assert list(assembler.feed(frame_message(following))) == [following]
