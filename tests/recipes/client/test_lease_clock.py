@@ -56,3 +56,15 @@ def test_state_of_a_lost_lease_is_read_without_the_lock_that_a_forked_child_may_
     clock.lose("closed")
     clock._lock = None
     assert clock.state(20) is SessionState.LOST
+
+
+def test_state_of_a_connected_lease_is_read_without_the_lock_until_it_is_suspended() -> None:
+    clock = LeaseClock(10, sent_at=100)
+    clock._lock = None
+    assert clock.state(104.9) is SessionState.CONNECTED
+
+
+def test_lease_clock_reports_how_long_no_renewal_was_acknowledged() -> None:
+    clock = LeaseClock(10, sent_at=100)
+    clock.state(112)
+    assert clock.reason == "no renewal was acknowledged for 12.0 s (ttl 10 s)"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
@@ -179,3 +180,86 @@ async def test_replacement_that_no_watch_needs_any_more_is_cancelled() -> None:
     await server.respond(server.creates[0].watch_id, created=True)
     await asyncio.sleep(3)
     assert [stream.is_cancelled for stream in server.channel.streams] == [True, True]
+
+
+@virtual
+async def test_grpc_proxy_is_probed_without_a_progress_request() -> None:
+    server = behind_proxy()
+    await server.add()
+    # The proxy assigns its own ID. The hub then reopens the stream, and creates the watch again.
+    await server.respond(0, created=True)
+    await asyncio.sleep(1)
+    await server.respond(0, created=True)
+    await asyncio.sleep(SILENT_SECONDS)
+    assert kinds(server.stream)[:2] == ["create", "create"]
+    assert "progress" not in kinds(server.stream)
+
+
+@virtual
+async def test_probes_replay_no_history_and_have_ids_of_their_own() -> None:
+    server = behind_proxy()
+    await server.started()
+    await asyncio.sleep(REPORTED_AT - 1)
+    creates = server.creates
+    await asyncio.sleep(2)
+    creates += server.creates
+    assert [create.start_revision for create in creates] == [0, 0, 0]
+    assert len({create.watch_id for create in creates}) == 3
+
+
+@virtual
+async def test_probe_has_the_keys_of_the_watch_that_has_waited_longest_for_its_creation() -> None:
+    server = behind_proxy()
+    await server.started(b"quick")
+    await server.add(b"slow")
+    await server.add(b"behind the slow one")
+    await asyncio.sleep(REPORTED_AT + 1)
+    assert [create.key for create in server.creates] == [b"slow"]
+
+
+@virtual
+async def test_stream_that_has_recovered_reports_the_silence_of_its_own_connection_only() -> None:
+    server = behind_proxy()
+    [on_silence] = server.channel.on_silence.call_args.args
+    watch = await server.started()
+    old = server.stream
+    await asyncio.sleep(REPORTED_AT + 1)
+    await old.respond(PROGRESS)
+    assert watch.sink.take() == ["interrupted", "resumed"]
+    on_silence(SimpleNamespace(silent_seconds=5.0), True)
+    assert watch.sink.take() == []
+    on_silence(old.machine, True)
+    assert watch.sink.take() == ["interrupted"]
+
+
+@pytest.mark.parametrize("end", ["breaks", "is not needed"])
+@virtual
+async def test_replacement_that_has_ended_is_not_used_again(end: str) -> None:
+    server = behind_proxy()
+    watch = await server.started()
+    await asyncio.sleep(REPORTED_AT + 1)
+    if end == "is not needed":
+        watch.close()
+    await server.respond(server.creates[0].watch_id, created=True)
+    await asyncio.sleep(3)
+    if end == "breaks":
+        await server.stream.fail()
+    else:
+        await server.add()
+    await asyncio.sleep(3)
+    assert [stream.is_cancelled for stream in server.channel.streams] == [True, True, False]
+    assert [create.key for create in server.creates] == [b"k"]
+    assert server.channel.stream_failed.call_count == (2 if end == "breaks" else 1)
+
+
+@virtual
+async def test_new_stream_that_the_server_ends_is_followed_by_another_that_can_take_over() -> None:
+    server = behind_proxy()
+    await server.started()
+    await asyncio.sleep(REPORTED_AT + 1)
+    await server.stream.respond(None)
+    await asyncio.sleep(2)
+    await server.respond(server.creates[0].watch_id, created=True)
+    await asyncio.sleep(3)
+    assert [stream.is_cancelled for stream in server.channel.streams] == [True, True, False]
+    assert all(call.kwargs["resumes"] for call in server.channel.stream.call_args_list)
