@@ -35,3 +35,14 @@ def test_record_covers_exactly_the_settled_messages_across_takeovers(seed):
             assert {one.id for one in everything if record.has_handled(one.offset, one.id)} == settled
             assert offsets.unsettled == len(tracked)
     assert record.offset == log[-1][0].offset
+
+
+def test_revisions_that_are_tracked_together_list_settled_ids_only_for_an_unfinished_batch():
+    single, first, second, last = message(2), message(4), message(4, place=1), message(6)
+    offsets = PendingOffsets(ShardProgress(0))
+    offsets.track([single, first, second, last])
+    assert offsets.progress() == ShardProgress(1, (2, 4, 6), 6)
+    offsets.settle([single, first])
+    assert offsets.progress() == ShardProgress(3, (4, 6), 6, done={4: frozenset({first.id})})
+    offsets.settle([second, last])
+    assert (offsets.progress().offset, offsets.unsettled) == (6, 0)

@@ -14,7 +14,7 @@ from recipes.pubsub.consumer_group import resharding, shard_count
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.losses.lost_messages import group_progress, unhandled_among
 from recipes.pubsub.consumer_group.offsets import ShardProgress
-from recipes.pubsub.consumer_group.resharding import reshard
+from recipes.pubsub.consumer_group.resharding import _merge, reshard
 from tests.recipes.leases import revoke_unannounced
 from tests.recipes.pubsub.groups import COUNT, KEYS, causes, publish, service, take, wait_for_shards
 from tests.recipes.unreliable import lose_response
@@ -166,3 +166,9 @@ async def test_group_resumes_if_a_member_does_not_release_its_shard(
         await revoke_unannounced(kv, lease)
         await wait_for_shards(kv, 4)
         assert not svc.health().problems
+
+
+async def test_merged_shard_commits_the_offset_just_before_its_oldest_pending_message(kv: Client) -> None:
+    parts = {KEYS.span(0, 2): ShardProgress(4, (5, 9), 12), KEYS.span(1, 2): ShardProgress(6, (7,), 12)}
+    merged = await _merge(kv, KEYS, parts)
+    assert (merged.offset, list(merged.left), merged.through) == (4, [5, 7, 9], 12)
