@@ -1,0 +1,64 @@
+"""What the tools report about a base that cannot be used, and about edits that leave a base's entries in effect."""
+
+from __future__ import annotations
+
+import pytest
+from pydantic import BaseModel
+
+from kvserver.errors import Code
+from recipes import ConfigStore
+from recipes.config.tools.stored_bases import merged_view
+from recipes.errors import ClientError
+from tests.recipes.config.commands import store_schemas
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
+
+
+class Shop(BaseModel):
+    size: int = 1
+    upstreams: dict[str, int] = {}
+
+
+@pytest.mark.parametrize(
+    ("document", "problem"), [("[1]", "common is not a group of fields"), ("{", "common cannot be parsed")]
+)
+async def test_merged_view_names_a_base_that_cannot_be_used(kv, store, document, problem):
+    await store_schemas(kv, "c", Shop())
+    await kv.put("common", document)
+    base, _ = (await merged_view(store)).layers
+    assert (base.current, base.problem, base.is_denied) == (None, problem, False)
+
+
+async def test_merged_view_marks_a_base_that_the_user_may_not_read(kv, store, monkeypatch):
+    read = ConfigStore._read
+
+    async def deny_the_base(self, *args, **options):
+        if self.key == "common":
+            raise ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
+        return await read(self, *args, **options)
+
+    await store_schemas(kv, "c", Shop())
+    monkeypatch.setattr(ConfigStore, "_read", deny_the_base)
+    base, own = (await merged_view(store)).layers
+    assert (base.is_denied, own.is_denied) == (True, False)
+    assert "may not read common" in base.problem
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "warns"),
+    [
+        ({"east": 2}, {}, True),
+        ({}, {}, False),
+        ({"east": 2}, {"east": 3}, False),
+        ({"east": 2, "west": 2}, {"east": 2}, True),
+    ],
+    ids=["emptied", "empty before", "never overridden", "removed"],
+)
+async def test_publish_warns_of_a_surviving_entry_only_if_it_looks_like_a_removal(
+    kv, store, caplog, before, after, warns
+):
+    await kv.put("common", {"upstreams": {"west": 1}})
+    await kv.put("c", {"upstreams": before})
+    await store_schemas(kv, "c", Shop())
+    await store.publish({"size": 2, "upstreams": after})
+    assert ("common still supplies upstreams.west" in caplog.text) is warns
