@@ -7,6 +7,7 @@ from pydantic import BaseModel
 
 from kvserver.errors import Code
 from recipes import ConfigStore
+from recipes.config.tools import processes
 from recipes.config.tools.stored_bases import merged_view
 from recipes.errors import ClientError
 from tests.recipes.config.commands import store_schemas
@@ -17,6 +18,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suff
 class Shop(BaseModel):
     size: int = 1
     upstreams: dict[str, int] = {}
+
+
+def denied():
+    return ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
 
 
 @pytest.mark.parametrize(
@@ -34,7 +39,7 @@ async def test_merged_view_marks_a_base_that_the_user_may_not_read(kv, store, mo
 
     async def deny_the_base(self, *args, **options):
         if self.key == "common":
-            raise ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
+            raise denied()
         return await read(self, *args, **options)
 
     await store_schemas(kv, "c", Shop())
@@ -42,6 +47,21 @@ async def test_merged_view_marks_a_base_that_the_user_may_not_read(kv, store, mo
     base, own = (await merged_view(store)).layers
     assert (base.is_denied, own.is_denied) == (True, False)
     assert "may not read common" in base.problem
+
+
+async def test_process_list_says_that_it_ignores_a_base_that_the_user_may_not_read(kv, store, monkeypatch):
+    read = processes.read_layer_reports
+
+    async def deny_the_base(layer):
+        if layer.key == "common":
+            raise denied()
+        return await read(layer)
+
+    await store_schemas(kv, "c", Shop())
+    monkeypatch.setattr(processes, "read_layer_reports", deny_the_base)
+    listing = processes.ProcessList(store)
+    await listing.read()
+    assert listing.notes == ["this user may not read the status of common, so the states ignore that layer"]
 
 
 @pytest.mark.parametrize(

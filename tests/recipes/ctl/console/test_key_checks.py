@@ -7,7 +7,7 @@ import json
 import pytest
 from pydantic import BaseModel
 
-from recipes import ConfigInvalidError, ConfigStore
+from recipes import ConfigInvalidError, ConfigStore, Flag
 from recipes.config.json_schema.schema import DOCUMENT_FORMAT_MARK, LAYOUT_MARK
 from recipes.config.keys import schema_key
 from recipes.config.model.binding import Binding
@@ -24,6 +24,7 @@ TREE = {LAYOUT_MARK: "tree"}
 
 class Pool(BaseModel):
     size: int = 1
+    beta: Flag = Flag()
 
 
 class Database(BaseModel):
@@ -136,6 +137,12 @@ async def test_first_version_starts_with_the_presets_at_any_depth(kv, default, d
     await declare(kv, "c", default=default)
     store = CommandStore(kv, "c", format=None, tree=False, warn=pytest.fail, dry_run=True)
     assert await first_document(store) == ("" if draft is None else json.dumps(draft, indent=2) + "\n")
+
+
+async def test_first_version_starts_with_the_value_of_a_nested_flag(kv):
+    await declare(kv, "c", default=Shop(db={"pool": {"beta": Flag(enabled=True)}}))
+    store = CommandStore(kv, "c", format=None, tree=False, warn=pytest.fail, dry_run=True)
+    assert json.loads(await first_document(store))["db"]["pool"]["beta"]["enabled"] is True
 
 
 async def test_configuration_without_a_record_is_a_tree_if_it_has_only_fields(kv):

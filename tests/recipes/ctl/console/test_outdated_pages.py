@@ -9,6 +9,7 @@ from recipes.ctl.console.pages import configurations
 from recipes.ctl.console.versions import readable_revision
 from recipes.ctl.operations.undelete.writer import UndoWriter
 from recipes.errors import CompactedError
+from tests.recipes.conftest import not_through_proxy
 from tests.recipes.ctl.console.test_object_states import own_node
 
 __all__ = ["own_node"]
@@ -137,7 +138,7 @@ async def test_history_links_to_older_versions_only_if_there_are_any(kv, ann, na
     monkeypatch.setattr(configurations, "VERSIONS", 2)
     store = ConfigStore(kv, "c")
     for name in ("ada", "bob", "cyd", "dan"):
-        await store.publish({"owner": len(name)}, why=f"by-{name}")
+        await store.publish({"owner": name.upper()}, why=f"by-{name}")
     page = f"/configurations?in={namespace}&key=c"
     await ann.get(page)
     assert ("by-cyd" in ann.text, "by-bob" in ann.text) == (True, False)
@@ -145,7 +146,17 @@ async def test_history_links_to_older_versions_only_if_there_are_any(kv, ann, na
     assert [text in ann.text for text in ("by-cyd", "by-bob", "by-ada", "Older versions")] == [False, True, True, False]
 
 
+@not_through_proxy("does not answer progress requests")
 async def test_newest_revision_can_be_undeleted(kv, ann, namespace):
     await kv.put("k", "1")
     revision = (await kv.delete("k")).revision
     assert "Restore 1 key?" in await ann.get(f"/keys/undelete?below={namespace}&revision={revision}")
+
+
+@not_through_proxy("does not answer progress requests")
+async def test_overwrite_is_no_deletion(kv, ann, namespace):
+    await kv.put("k", "1")
+    revision = (await kv.put("k", "2")).revision
+    assert "deleted nothing here" in await ann.get(f"/keys/undelete?below={namespace}&revision={revision}")
+    await ann.get(f"/keys/deleted?below={namespace}")
+    assert (ann.status, ann.links("/keys/undelete")) == (200, [])
