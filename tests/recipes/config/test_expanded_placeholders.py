@@ -1,4 +1,4 @@
-"""A write is refused if it stores a variable's value in a field that has a placeholder elsewhere."""
+"""A write stores no value of a variable in a field that has a placeholder, but does store what the caller changed."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ Expanded = Annotated[str, AfterValidator(os.path.expandvars)]
 class Provider(BaseModel):
     name: str = ""
     key: Expanded = ""
+    old_keys: list[Expanded] = []
+    labels: dict[str, str] = {}
     headers: dict[str, list[Expanded]] = {}
 
 
@@ -41,9 +43,10 @@ def _environment(monkeypatch):
     ("main", "spare", "field"),
     [
         ({"key": "${MAIN_KEY}"}, {"key": "${SPARE_KEY}"}, "spare.key"),
+        ({"old_keys": ["${MAIN_KEY}"]}, {"old_keys": ["${SPARE_KEY}"]}, "spare.old_keys.0"),
         ({"headers": {"token": ["${MAIN_KEY}"]}}, {"headers": {"other": ["", "${SPARE_KEY}"]}}, "spare.headers.other"),
     ],
-    ids=["field", "item of an entry"],
+    ids=["field", "item", "item of an entry"],
 )
 async def test_value_of_a_variable_is_refused_in_the_same_field_of_another_group(kv, main, spare, field):
     await kv.put("c", {"main": main})
@@ -55,11 +58,20 @@ async def test_value_of_a_variable_is_refused_in_the_same_field_of_another_group
 
 @pytest.mark.parametrize(
     "spare",
-    [{"key": SECRET[1:]}, {"key": "no variable has this value"}, {"name": SECRET}],
-    ids=["short word", "other text", "other field"],
+    [{"key": SECRET[1:]}, {"key": "no variable has this value"}, {"name": SECRET}, {"labels": {"a": SECRET}}],
+    ids=["short word", "other text", "other field", "other mapping"],
 )
 async def test_text_that_is_no_likely_expansion_is_stored(kv, spare):
-    await kv.put("c", {"main": {"key": "${MAIN_KEY}"}})
+    await kv.put("c", {"main": {"key": "${MAIN_KEY}", "old_keys": ["${MAIN_KEY}"]}})
     async with HotConfig(kv, "c", model=Mail) as settings:
         await settings.update(spare=Provider(**spare))
     assert (await kv.get("c")).json()["spare"].items() >= spare.items()
+
+
+async def test_changed_dump_of_all_settings_stores_the_change_and_keeps_the_placeholder(kv):
+    await kv.put("c", {"main": {"old_keys": ["${MAIN_KEY}"]}})
+    async with HotConfig(kv, "c", model=Mail) as settings:
+        dump = settings.current.model_dump()
+        dump["main"]["old_keys"].append("retired")
+        await settings.update(dump)
+    assert (await kv.get("c")).json()["main"]["old_keys"] == ["${MAIN_KEY}", "retired"]
