@@ -1,4 +1,4 @@
-"""A lock lasts until the end of the Django transaction in which its block has written. These tests use PostgreSQL."""
+"""A lock lasts until the end of the Django transaction in which its block has written."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 
 from recipes.testing import EmbeddedNode
+from tests.recipes.outbox.test_django import PLUGINS
 from tests.support.databases import PostgreSQL
 from tests.support.processes import free_port
 from tests.support.suites import in_release
@@ -36,6 +37,21 @@ SERVERS = {
     "asgi": f"uvicorn {SITE}:asgi --workers=2 --lifespan=off --no-access-log --port={{port}}",
 }
 
+ON_SQLITE = [
+    "sqlite",
+    "the_hooks",
+    "hooks_are_added",
+    "cursor_method",
+    "can_be_taken_again",
+    "closing_the_connection",
+    "manual_commit",
+    "must_not_end_before",
+    "has_read_for",
+    "lost_block and not but_can_read",
+    "fence",
+]
+"""Selects the contract's quick tests that need neither concurrent writers nor stored functions."""
+
 
 @pytest.fixture(scope="module")
 def environment() -> Iterator[dict[str, str]]:
@@ -44,11 +60,22 @@ def environment() -> Iterator[dict[str, str]]:
         yield {**os.environ, **store, "DATABASE_URL": database.create_database()}
 
 
-def test_locks_meet_the_contract_in_transactions(environment: dict[str, str]) -> None:
+def run_contract(environment: dict[str, str], *options: str) -> None:
     contract = HERE / "django_site" / "contract.py"
-    command = [sys.executable, "-m", "pytest", "-q", "--noconftest", "-pno:cacheprovider", contract]
+    command = [sys.executable, "-m", "pytest", "-q", "--noconftest", *PLUGINS, *options, contract]
+    environment = {**environment, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
+
+
+def test_locks_meet_the_contract_in_transactions(environment: dict[str, str]) -> None:
+    run_contract(environment)
+
+
+def test_locks_meet_the_contract_on_sqlite(node: EmbeddedNode, tmp_path: Path) -> None:
+    store = {"KVCTL_ENDPOINTS": node.endpoint, "KVCTL_COMMAND_TIMEOUT": "30s"}
+    environment = {**os.environ, **store, "DATABASE_URL": f"sqlite:///{tmp_path / 'bank.db'}"}
+    run_contract(environment, "-k", " or ".join(ON_SQLITE))
 
 
 @pytest.mark.parametrize("deposits", [100, in_release(2000)])

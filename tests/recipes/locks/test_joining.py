@@ -17,6 +17,7 @@ from recipes import (
     SessionLostError,
     UnavailableError,
 )
+from recipes.client.types import unnamed_leases
 from recipes.locks.contender import Contender
 from recipes.locks.join_txn import take_uncontended
 from tests.recipes.locks.harness import (
@@ -313,3 +314,16 @@ async def test_abandoned_contender_leaves_no_key_or_timer(
     await place.abandon(end_session=end_session)
     assert (await harness.own_keys(), harness.timers) == ([], [])
     assert harness.session.lost.is_set() == end_session
+
+
+@pytest.mark.parametrize("name", ["jobs/x", b"jobs/x"])
+async def test_contender_has_the_name_of_its_lock_as_text(harness: Harness, name: str | bytes) -> None:
+    assert Contender(harness.kv, name, harness.session, "").lock_name == "jobs/x"
+
+
+async def test_lease_of_a_holder_cannot_be_passed_on_once_another_lock_has_used_it(harness: Harness) -> None:
+    async with Lock(harness.kv, "outer", ttl=TTL) as held:
+        (lease_id,) = {item.lease_id for item in await harness.other.range("outer/", prefix=True)}
+        assert lease_id in unnamed_leases
+        async with Lock(harness.kv, "x", session=held.session):
+            assert lease_id not in unnamed_leases

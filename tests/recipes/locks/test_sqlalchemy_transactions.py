@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sqlite3
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, nullcontext, suppress
@@ -14,7 +15,7 @@ import pytest_asyncio
 from fastapi import Depends, FastAPI
 from fastapi.testclient import TestClient
 from sqlalchemy import Connection, Engine, NullPool, create_engine, event, select, text
-from sqlalchemy.exc import NoResultFound
+from sqlalchemy.exc import NoResultFound, OperationalError, ProgrammingError
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
@@ -514,7 +515,7 @@ def test_lock_in_a_context_manager_of_the_application_raises(svc, engine):
         add_one(db)
 
 
-@pytest.mark.parametrize("where", ["endpoint", "plain dependency", "async dependency"])
+@pytest.mark.parametrize("where", ["endpoint", "plain dependency", "async dependency", "async endpoint"])
 def test_fastapi_request_is_refused_before_its_response_or_not_at_all(endpoint, namespace, engine, caplog, where):
     svc = recipes.Service("bank", endpoints=endpoint, namespace=namespace, ttl=60)
     app = FastAPI(lifespan=svc.lifespan)
@@ -531,12 +532,185 @@ def test_fastapi_request_is_refused_before_its_response_or_not_at_all(endpoint, 
         async with svc.lock(NAME):
             yield db
 
-    dependency = {"endpoint": connect, "plain dependency": plain_lock, "async dependency": async_lock}[where]
+    dependency = {"endpoint": connect, "async dependency": async_lock}.get(where, plain_lock)
 
     def post(db=Depends(dependency)) -> None:  # noqa: B008
         add_one(db)
 
-    app.post("/")(svc.locked(NAME)(post) if where == "endpoint" else post)
+    async def post_async(db=Depends(dependency)) -> None:  # noqa: B008
+        add_one(db)
+
+    app.post("/")({"endpoint": svc.locked(NAME)(post), "async endpoint": post_async}.get(where, post))
     with TestClient(app, raise_server_exceptions=False) as web:
         outcome = web.post("/").status_code, balance(engine), "ended before the commit" in caplog.text
     assert outcome == ((500, 0, False) if where == "endpoint" else (200, 1, True))
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("has_read_before", [False, True])
+async def test_task_of_a_cancelled_block_can_write_only_if_it_has_sent_no_statement_before(kv, engine, has_read_before):
+    has_begun, may_write = asyncio.Event(), asyncio.Event()
+
+    async def work() -> None:
+        if has_read_before:
+            balance(engine)
+        has_begun.set()
+        await may_write.wait()
+        with suppress(SessionLostError):
+            deposit(engine)
+
+    with pytest.raises(SessionLostError):
+        async with recipes.Lock(kv, NAME) as held:
+            task = asyncio.create_task(work())
+            try:
+                await has_begun.wait()
+                await kv.delete(held.key)
+                await asyncio.Event().wait()
+            finally:
+                may_write.set()
+                await task
+    assert balance(engine) == (0 if has_read_before else 1)
+
+
+@pytest.mark.asyncio
+async def test_task_of_a_lost_block_cannot_write_through_an_async_session(kv, engine, sessions):
+    async def work(held) -> None:
+        async with sessions.begin() as session:
+            await session.run_sync(read)
+            held._contender.deleted = True
+            with pytest.raises(SessionLostError, match="cannot write"):
+                await session.execute(text("UPDATE account SET balance = 100"))
+            await session.rollback()
+
+    with pytest.raises(SessionLostError):
+        async with recipes.Lock(kv, NAME) as held:
+            task = asyncio.create_task(work(held))
+            await asyncio.wait({task})
+    await task
+    assert balance(engine) == 0
+
+
+@pytest.mark.asyncio
+async def test_task_that_outlives_a_lost_block_cannot_continue_the_blocks_transaction(kv, engine):
+    async def finish(db: Connection) -> None:
+        await has_ended.wait()
+        add_one(db)
+
+    has_ended = asyncio.Event()
+    with engine.connect() as db:
+        with pytest.raises(SessionLostError):
+            async with recipes.Lock(kv, NAME) as held:
+                read(db)
+                task = asyncio.create_task(finish(db))
+                await kv.delete(held.key)
+                await asyncio.Event().wait()
+        has_ended.set()
+        with pytest.raises(SessionLostError, match="cannot write"):
+            await task
+
+
+@pytest.mark.asyncio
+async def test_async_holder_answers_for_a_transaction_that_it_takes_over_from_a_running_task(kv, engine):
+    has_read, may_end = asyncio.Event(), asyncio.Event()
+
+    async def begin(db: Connection) -> None:
+        read(db)
+        has_read.set()
+        await may_end.wait()
+
+    with engine.connect() as db, pytest.raises(RuntimeError, match="ended before"):
+        async with recipes.Lock(kv, NAME):
+            task = asyncio.create_task(begin(db))
+            await has_read.wait()
+            add_one(db)
+    may_end.set()
+    await task
+
+
+def test_reentered_lock_in_an_except_clause_does_not_keep_the_failure_from_being_recorded(svc, engine):
+    with pytest.raises(SessionLostError), svc.lock(NAME) as held:
+        try:
+            raise ValueError
+        except ValueError:
+            with svc.lock(NAME):
+                balance(engine)
+            lose(svc, held)
+            deposit(engine)
+    assert balance(engine) == 1
+
+
+def test_listener_can_send_a_statement_while_the_transaction_begins(svc, engine):
+    event.listen(engine, "begin", lambda db: db.exec_driver_sql("BEGIN"))
+    with svc.lock(NAME):
+        deposit(engine)
+    assert balance(engine) == 1
+
+
+def test_read_that_the_lock_does_not_protect_puts_no_demand_on_another_transaction(svc, engine):
+    with engine.begin() as db, svc.lock(NAME):
+        balance(engine.execution_options(commit_after_lock=True))
+        db.execute(text("UPDATE account SET balance = 1"))
+    assert balance(engine) == 1
+
+
+@pytest.mark.parametrize("is_writer_a_session", [False, True])
+def test_commit_of_a_session_on_another_connection_does_not_count(svc, engine, is_writer_a_session):
+    with engine.connect() as db, engine.connect() as elsewhere, Session(db) as writer:
+        other = Session(elsewhere)
+        with pytest.raises(RuntimeError, match="ended before"), svc.lock(NAME):
+            if is_writer_a_session:
+                add_one(writer)
+            else:
+                add_one(db)
+                read(other)
+            other.commit()
+
+
+def test_lost_block_gets_the_databases_error_for_a_wrong_query(svc, engine):
+    with pytest.raises(OperationalError, match="no such table"), svc.lock(NAME) as held, engine.connect() as db:
+        lose(svc, held)
+        db.execute(text("SELECT * FROM missing"))
+
+
+@pytest.mark.parametrize(("is_lost", "error"), [(True, SessionLostError), (False, ProgrammingError)])
+def test_broken_connection_is_reported_as_the_loss_only_if_the_lock_is_lost(svc, engine, is_lost, error):
+    with engine.connect() as db, pytest.raises(error), svc.lock(NAME) as held:
+        read(db)
+        db.connection.driver_connection.close()
+        if is_lost:
+            lose(svc, held)
+        read(db)
+
+
+def test_refused_commit_discards_a_connection_that_cannot_roll_back(svc, engine):
+    errors = []
+    event.listen(engine, "invalidate", lambda _driver, _record, error: errors.append(error))
+    with engine.connect() as db, pytest.raises(SessionLostError, match="cannot write"), svc.lock(NAME) as held:
+        add_one(db)
+        db.connection.driver_connection.close()
+        lose(svc, held)
+        db.commit()
+    assert [type(error) for error in errors] == [sqlite3.ProgrammingError]
+
+
+@pytest.mark.parametrize("autocommit", [False, True, AttributeError, NotImplementedError])
+def test_other_databases_need_the_commit_only_if_autocommit_is_known_to_be_off(svc, engine, monkeypatch, autocommit):
+    def detect(_driver) -> bool:
+        if isinstance(autocommit, bool):
+            return autocommit
+        raise autocommit
+
+    monkeypatch.setattr(engine.dialect, "name", "other")
+    monkeypatch.setattr(engine.dialect, "detect_autocommit_setting", detect, raising=False)
+    expected = nullcontext() if autocommit else pytest.raises(RuntimeError, match="ended before")
+    with expected, engine.begin() as db, svc.lock(NAME):
+        add_one(db)
+    assert balance(engine) == bool(autocommit)
+
+
+def test_statement_outside_a_lock_adds_no_listener_to_its_connection(svc, engine):
+    with engine.connect() as inside, engine.connect() as outside:
+        with svc.lock(NAME):
+            read(inside)
+        read(outside)
+        assert (len(inside.dispatch.commit), len(outside.dispatch.commit)) == (1, 0)

@@ -24,6 +24,9 @@ database = {
     "HOST": url.hostname,
     "PORT": url.port,
 }
+if url.scheme == "sqlite":
+    options = {"init_command": "PRAGMA synchronous = OFF", "timeout": 60}
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": url.path.removeprefix("/"), "OPTIONS": options}
 settings.configure(
     DATABASES={"default": {**database, "ATOMIC_REQUESTS": True}, "other": database},
     INSTALLED_APPS=["recipes.integrations.django.fence"],

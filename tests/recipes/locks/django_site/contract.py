@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
+import sqlite3
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import ObjectDoesNotExist
 from django.core.management import call_command
-from django.db import connection, connections, transaction
+from django.db import DatabaseError, OperationalError, ProgrammingError, connection, connections, transaction
 from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 
@@ -27,6 +29,7 @@ from recipes.integrations._outbox.tables import MissingTableError
 from recipes.integrations.django.fence import fence
 from recipes.locks.acquisition import Acquisition
 from recipes.locks.transactions import transaction as kept_locks
+from recipes.locks.transactions.connection_hooks import hooks_of
 from recipes.service.locks import lock_in_transaction
 from tests.recipes.locks.django_site.bank import add_one, add_one_async, balance_of, open_account, svc
 from tests.support.processes import NodeProcess
@@ -693,7 +696,7 @@ def test_fence_needs_its_table_and_a_transaction_and_rejects_an_earlier_token(ac
 
 @pytest.fixture
 def sqlite(tmp_path) -> Iterator[str]:
-    options = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "db", "OPTIONS": {"timeout": 5}}
+    options = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "db", "OPTIONS": {"timeout": 600}}
     connections.settings["sqlite"] = connections.settings["other"] | options
     connections["sqlite"].cursor().execute("CREATE TABLE accounts AS SELECT 'ada' AS name, 0 AS balance")
     yield "sqlite"
@@ -720,7 +723,7 @@ def test_waiter_that_has_read_does_not_fail_the_commit_on_sqlite(name, sqlite, s
         next_holder = start(show_without_transaction)
         until(lambda: keys_of(name) == 3)
     assert (reader.result(SECONDS_MAX), next_holder.result(SECONDS_MAX)) == (0, 1)
-    assert connections[sqlite].cursor().execute("PRAGMA busy_timeout").fetchone() == (5000,)
+    assert connections[sqlite].cursor().execute("PRAGMA busy_timeout").fetchone() == (600_000,)
 
 
 def test_resuming_autocommit_on_sqlite_commits_and_releases_the_lock(name, sqlite):
@@ -742,3 +745,118 @@ def test_connection_that_is_older_than_the_hooks_is_watched_too(account, name, s
 
     with pytest.raises(SessionLostError, match="cannot write"):
         start(write_after_loss).result(SECONDS_MAX)
+
+
+def test_lock_without_a_block_is_kept_on_a_connection_that_is_older_than_the_hooks(name, sqlite):
+    connections[sqlite].execute_wrappers.clear()
+    with transaction.atomic(sqlite):
+        with acquired(sync.Lock(kv, name)):
+            add_one("ada", sqlite)
+        assert keys_of(name) == 1
+    assert not hooks_of(connections[sqlite]).is_needed
+
+
+def test_hooks_are_added_once_and_leave_the_applications_wrappers_to_their_blocks(name, sqlite):
+    def wrapper(run, *arguments):
+        return run(*arguments)
+
+    database = connections[sqlite]
+    database.execute_wrappers.clear()
+    with database.execute_wrapper(wrapper), database.execute_wrapper(wrapper):
+        for _ in range(2):
+            with svc.lock(name):
+                balance_of("ada", sqlite)
+    assert [one is wrapper for one in database.execute_wrappers] == [False]
+
+
+def test_thread_that_has_read_for_an_async_holder_cannot_write_after_its_cancellation(account, name):
+    has_read, may_write = threading.Event(), threading.Event()
+
+    def work() -> None:
+        with closing(connections["default"]):
+            balance_of(account)
+            has_read.set()
+            may_write.wait(SECONDS_MAX)
+            with pytest.raises(SessionLostError, match="cannot write"):
+                add_one(account)
+
+    async def hold() -> None:
+        async with recipes.Client.from_env() as client, recipes.Lock(client, name) as held:
+            working = asyncio.create_task(asyncio.to_thread(work))
+            try:
+                await eventually(has_read.is_set)
+                await client.delete(held.key)
+                await asyncio.Event().wait()
+            finally:
+                may_write.set()
+                await working
+
+    with pytest.raises(SessionLostError, match="deleted its key"):
+        asyncio.run(hold())
+
+
+@pytest.mark.parametrize("has_committed", [False, True])
+def test_lost_block_can_switch_autocommit_if_it_has_nothing_to_commit(name, sqlite, has_committed):
+    with pytest.raises(SessionLostError, match="deleted its key") as raised, svc.lock(name) as held:
+        balance_of("ada", sqlite)
+        if has_committed:
+            transaction.atomic(sqlite)(add_one)("ada", sqlite)
+        lose(held)
+        for autocommit in (False, True):
+            transaction.set_autocommit(autocommit, sqlite)
+    assert "cannot write" not in str(raised.value)
+    assert transaction.get_autocommit(sqlite)
+
+
+def test_lost_block_gets_djangos_error_for_a_read_on_a_closed_connection(name, sqlite):
+    cursor = connections[sqlite].cursor()
+    connections[sqlite].close()
+    with pytest.raises(ProgrammingError, match="closed"), svc.lock(name) as held:
+        lose(held)
+        cursor.execute("SELECT 1")
+
+
+def test_commit_on_sqlite_that_keeps_no_lock_fails_as_usual_if_a_reader_blocks_it(name, sqlite):
+    connections[sqlite].cursor().execute("PRAGMA busy_timeout = 0")
+    with closing(sqlite3.connect(connections[sqlite].settings_dict["NAME"])) as reader:
+        reader.execute("BEGIN").execute("SELECT * FROM accounts")
+        with pytest.raises(OperationalError, match="locked"), svc.lock(name), transaction.atomic(sqlite):
+            add_one("ada", sqlite)
+
+
+@pytest.fixture
+def driver_cursor(sqlite) -> Mock:
+    """The cursor of a database that has stored procedures and COPY. It replaces those of the alias ``sqlite``."""
+    database, cursor = connections[sqlite], Mock()
+    database.vendor = "other"
+    database.create_cursor = lambda _name: cursor
+    database.execute_wrappers.clear()
+    return cursor
+
+
+CURSOR_CALLS = {
+    "procedure": (lambda cursor: cursor.callproc("save"), True),
+    "copy in": (lambda cursor: cursor.copy("COPY a FROM STDIN WHERE b = %s", ["to stdout"]), True),
+    "copy out": (lambda cursor: cursor.copy("COPY a TO STDOUT"), False),
+    "copy out by keyword": (lambda cursor: cursor.copy_expert(sql="COPY a TO STDOUT"), False),
+}
+
+
+@pytest.mark.parametrize("is_debugged", [False, True])
+@pytest.mark.parametrize("kind", CURSOR_CALLS)
+def test_cursor_method_reaches_the_driver_and_keeps_the_lock_if_it_writes(
+    name, sqlite, driver_cursor, kind, is_debugged
+):
+    call, is_write = CURSOR_CALLS[kind]
+    connections[sqlite].force_debug_cursor = is_debugged
+    transaction.set_autocommit(False, sqlite)
+    with svc.lock(name):
+        call(connections[sqlite].cursor())
+    assert (len(driver_cursor.method_calls), keys_of(name)) == (1, is_write)
+    transaction.rollback(sqlite)
+
+
+def test_fence_passes_on_a_database_error_other_than_a_missing_table(name, sqlite):
+    connections[sqlite].cursor().execute("CREATE TABLE kvserver_fence (id text PRIMARY KEY)")
+    with pytest.raises(DatabaseError, match="token"), svc.lock(name) as held, transaction.atomic(sqlite):
+        fence(held, using=sqlite)
