@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from sqlalchemy import Engine, MetaData, NullPool, create_engine, text
+from sqlalchemy import Engine, MetaData, NullPool, create_engine, event, inspect, text
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import recipes
@@ -133,6 +133,54 @@ def test_what_cannot_be_fenced_is_refused(client, engine):
             fence(db, held)
         with pytest.raises(MissingTableError, match="create_all"), engine.begin() as db:
             Fence(MetaData(), table="missing")(db, held)
+
+
+on_sqlite = pytest.mark.parametrize("url", [pytest.param(None, id="SQLite")], indirect=True)
+
+
+@on_sqlite
+def test_lock_that_is_lost_while_the_fence_waits_for_its_row_is_rejected(client, engine):
+    def lose(*_) -> None:
+        client.delete(held.key)
+        assert held.lost.wait(SECONDS_MAX)
+
+    with sync.Lock(client, "a", on_lost="event") as held, engine.connect() as db:
+        event.listen(db, "after_execute", lose)
+        with pytest.raises(SessionLostError, match="no longer held"):
+            fence(db, held)
+
+
+@on_sqlite
+def test_lost_lock_is_rejected_without_a_statement(client, engine):
+    statements = []
+    with sync.Lock(client, "a", on_lost="event") as held, engine.connect() as db:
+        client.delete(held.key)
+        assert held.lost.wait(SECONDS_MAX)
+        event.listen(db, "before_execute", lambda _db, statement, *_: statements.append(statement))
+        with pytest.raises(SessionLostError):
+            fence(db, held)
+    assert statements == []
+
+
+@on_sqlite
+def test_table_requires_a_token_and_a_wrong_table_is_not_reported_as_missing(client, engine):
+    assert not any(column["nullable"] for column in inspect(engine).get_columns("recipes_fence"))
+    with sync.Lock(client, "a") as held, engine.connect() as db:
+        db.execute(text("ALTER TABLE recipes_fence RENAME COLUMN token TO other"))
+        with pytest.raises(DBAPIError, match="token"):
+            fence(db, held)
+
+
+@on_sqlite
+@pytest.mark.asyncio
+async def test_async_fence_takes_a_scoped_session(node, namespace, engine, url):
+    async_engine = create_async_engine(async_url(url), poolclass=NullPool)
+    sessions = async_scoped_session(async_sessionmaker(async_engine), asyncio.current_task)
+    kv = recipes.Client(node.endpoint, namespace=namespace, timeout=SECONDS_MAX)
+    async with kv, recipes.Lock(kv, "a") as held, sessions.begin():
+        await AsyncFence(metadata)(sessions, held)
+    await sessions.remove()
+    assert tokens(engine) == [held.fencing_token]
 
 
 on_postgresql = pytest.mark.parametrize("url", SERVERS[:1], indirect=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver.errors import Code, RequestTooLargeError
-from recipes.errors import ClientError, QueueFullError
+from recipes.errors import ClientError, QueueFullError, TopicFullError
 from recipes.integrations._outbox import held_rows
 from recipes.integrations._outbox.held_rows import (
     HELD_LANES_MAX,
@@ -105,3 +105,9 @@ def test_held_rows_are_retried_in_turn_and_the_oldest_stays_the_oldest(monkeypat
     assert held.oldest().seq == 0
     assert due_after(RETRY_SECONDS / 2) == []
     assert due_after(RETRY_SECONDS / 2) == [seqs[-1], *seqs[:-2]]
+
+
+def test_full_topic_is_described_by_its_own_error():
+    held = HeldRows()
+    held.add(row(7), TopicFullError("a group has not caught up"))
+    assert "a group has not caught up" in held.oldest().cause

@@ -167,6 +167,19 @@ def test_store_failure_is_retried_and_is_a_problem_once_it_lasts(leader, clock, 
     assert (leader.stored(), leader.rows()) == (["1", "2"], 0)
 
 
+def test_stale_reads_are_retried_with_a_backoff_and_are_a_problem_once_they_last(leader, clock, monkeypatch):
+    async def step(_transfer) -> int:
+        raise transfer.StaleReadError("the replica lags")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(transfer.Transfer, "step", step)
+        assert clock.tick(1)[:2] == FIRST_BACKOFF
+        assert clock.tick(PROBLEM_SECONDS)[:2] == SECOND_BACKOFF
+        assert "replica" in leader.problem("outbox_relay_failing").remedy
+    assert clock.tick(1)[0] == "timeout"
+    assert leader.problems() == []
+
+
 def test_batch_that_another_txn_has_superseded_is_retried_in_the_same_term(leader, clock):
     election = leader.keys().election
     term = leader.svc.client.range(election, prefix=True).first

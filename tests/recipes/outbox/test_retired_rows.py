@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from sqlalchemy import event
 
 from recipes.integrations._outbox import retired_rows
+from recipes.integrations._outbox import transfer as transfer_module
 from recipes.integrations._outbox.tables import DatabaseError
-from recipes.integrations._outbox.transfer import SupersededError
+from recipes.integrations._outbox.transfer import REPLICA_WAIT_SECONDS, StaleReadError, SupersededError
 from recipes.sync import Topic
 from recipes.sync.bridge import run
 from tests.support.waiting import until
@@ -112,3 +115,14 @@ def test_only_the_latest_rows_are_remembered(shop, monkeypatch):
     rows = shop.outbox._writer._tables.rows([1, 2, 3])
     run(shop.transfer().step())
     assert shop.relay._retired.among([*rows, rows[2]._replace(id="another")]) == rows[1:]
+
+
+def test_stale_read_gives_the_replica_time_to_catch_up_before_it_fails(shop, monkeypatch):
+    shop.publish_without_wakeup("1")
+    Replica(shop)
+    transfer = shop.transfer()
+    assert received(shop, transfer, 1) == ["1"]
+    monkeypatch.setattr(transfer_module, "asyncio", SimpleNamespace(sleep=(sleep := AsyncMock())))
+    with pytest.raises(StaleReadError):
+        run(transfer.step())
+    sleep.assert_awaited_once_with(REPLICA_WAIT_SECONDS)
