@@ -86,3 +86,11 @@ async def test_denied_request_is_retried_if_it_fails_while_the_shares_move_to_a_
     is_retried, _ = await asyncio.gather(recovering, replacing)
     await shared.close()
     assert is_retried
+
+
+async def test_shared_session_counts_as_opened_from_its_first_lease_on(kv: Client):
+    shared = SharedSession(kv, 600)
+    assert not shared.was_opened
+    await (await shared.live()).close()
+    assert shared.was_opened
+    await shared.close()
