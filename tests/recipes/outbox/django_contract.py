@@ -26,10 +26,11 @@ from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 from sqlalchemy import make_url
 
-from recipes.errors import RecipeError
+from recipes.errors import RecipeError, SessionLostError
 from recipes.integrations._outbox import kept_rows, ownership
 from recipes.integrations._outbox.tables import DatabaseError, MissingTableError, Replacement
 from recipes.integrations.django.backend import worker_service
+from recipes.integrations.django.fence import fence
 from recipes.integrations.django.outbox import Inbox, Outbox
 from recipes.integrations.django.outbox._tables import OutboxTables, database_of
 from recipes.integrations.django.tasks_api import TaskResultDoesNotExist, backends, base, signals
@@ -60,7 +61,7 @@ def database() -> dict[str, object]:
 
 
 settings.configure(
-    INSTALLED_APPS=["recipes.integrations.django", APP],
+    INSTALLED_APPS=["recipes.integrations.django", "recipes.integrations.django.fence", APP],
     TASKS={"default": {"BACKEND": BACKEND, "OPTIONS": {"outbox": True}}},
     DATABASES={"default": database(), "unmigrated": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
 )
@@ -112,7 +113,8 @@ def worker(queue: str) -> Iterator[None]:
 
 def test_migration_matches_the_models_and_the_task_app_has_none():
     call_command("makemigrations", check=True, dry_run=True, stdout=io.StringIO())
-    assert list(MigrationLoader(None).disk_migrations) == [("kvserver_outbox", "0001_initial")]
+    migrations = sorted(MigrationLoader(None).disk_migrations)
+    assert migrations == [("kvserver_fence", "0001_initial"), ("kvserver_outbox", "0001_initial")]
 
 
 def test_committed_events_and_jobs_take_effect_once_without_model_signals(svc):
@@ -478,13 +480,14 @@ def test_table_without_transactions_is_warned_of(svc, caplog):
 def test_new_tables_have_transactions_whatever_the_default_engine():
     if connections["default"].vendor != "mysql":
         pytest.skip("only MariaDB has storage engines")
-    call_command("migrate", "kvserver_outbox", "zero", verbosity=0)
+    for label in ("kvserver_outbox", "kvserver_fence"):
+        call_command("migrate", label, "zero", verbosity=0)
     with connections["default"].cursor() as cursor:
         cursor.execute("SET default_storage_engine = MyISAM")
         call_command("migrate", verbosity=0)
         cursor.execute("SET default_storage_engine = DEFAULT")
         cursor.execute("SHOW TABLE STATUS LIKE 'kvserver%'")
-        assert [row[1] for row in cursor.fetchall()] == ["InnoDB"] * 3
+        assert [row[1] for row in cursor.fetchall()] == ["InnoDB"] * 4
 
 
 @pytest.mark.parametrize("seqs", [[-5], [-5, 10**6]], ids=["kept", "kept and waiting"])
@@ -535,6 +538,35 @@ def test_replace_reports_whether_the_rows_were_there(svc):
     assert (tables.replace([change]), tables.rows([row.seq])) == (True, [row])
     tables.delete(change.old)
     assert (tables.replace([change]), rows()) == (False, 0)
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_replacement_whose_seq_is_taken_goes_to_the_end_unless_it_is_a_kept_row(svc, is_kept):
+    every_row = django.apps.apps.get_model("kvserver_outbox", "OutboxRow")._base_manager
+    every_row.all().delete()
+    outbox = Outbox(svc)
+    for value in "12":
+        outbox.publish("orders", value)
+    tables = OutboxTables("default")
+    first, second = tables.rows(list(every_row.order_by("seq").values_list("seq", flat=True)))
+    taken = -5 if is_kept else second.seq
+    every_row.filter(seq=second.seq).update(seq=taken)
+    assert tables.replace([Replacement([(first.seq, first.id)], [first._replace(seq=taken)])])
+    ids = list(every_row.order_by("seq").values_list("id", flat=True))
+    every_row.all().delete()
+    assert ids == ([second.id] if is_kept else [second.id, first.id])
+
+
+def test_fence_stores_the_newest_token_and_rejects_an_earlier_one(svc):
+    with connections["default"].cursor() as cursor:
+        for _ in range(2):
+            with svc.lock("locks/ledger") as held, transaction.atomic():
+                fence(held)
+            cursor.execute("SELECT token FROM kvserver_fence")
+            assert list(cursor.fetchall()) == [(held.fencing_token,)]
+        cursor.execute("UPDATE kvserver_fence SET token = token + 1000000")
+    with svc.lock("locks/ledger") as held, pytest.raises(SessionLostError, match="later holder"), transaction.atomic():
+        fence(held)
 
 
 def test_atomic_without_autocommit_is_rolled_back_or_warned_of(svc, caplog):
