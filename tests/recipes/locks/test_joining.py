@@ -19,7 +19,8 @@ from recipes import (
 )
 from recipes.client.types import unnamed_leases
 from recipes.locks.contender import Contender
-from recipes.locks.join_txn import take_uncontended
+from recipes.locks.join_txn import JoinTxn, take_uncontended
+from recipes.locks.wait_rules import Exclusive, Permits
 from tests.recipes.locks.harness import (
     HOLDER_WATCH,
     TTL,
@@ -327,3 +328,16 @@ async def test_lease_of_a_holder_cannot_be_passed_on_once_another_lock_has_used_
         assert lease_id in unnamed_leases
         async with Lock(harness.kv, "x", session=held.session):
             assert lease_id not in unnamed_leases
+
+
+@pytest.mark.parametrize(
+    ("rule", "is_mutex", "only_counts"),
+    [(Exclusive(b"x/"), True, True), (Permits(b"x/", 1), False, True), (Exclusive(b"x/"), False, False)],
+    ids=["mutex", "single permit", "reader"],
+)
+async def test_join_of_a_crowded_queue_only_counts_it_unless_the_order_of_its_keys_matters(
+    harness: Harness, rule: Exclusive, is_mutex: bool, only_counts: bool
+) -> None:
+    with harness.crowd("x"):
+        join = JoinTxn(harness.kv, b"x/", b"x/1", rule, lambda request: request, is_mutex=is_mutex)
+    assert [read.request_range.count_only for read in join.request.success] == [only_counts]

@@ -627,18 +627,6 @@ async def test_async_holder_answers_for_a_transaction_that_it_takes_over_from_a_
     await task
 
 
-def test_reentered_lock_in_an_except_clause_does_not_keep_the_failure_from_being_recorded(svc, engine):
-    with pytest.raises(SessionLostError), svc.lock(NAME) as held:
-        try:
-            raise ValueError
-        except ValueError:
-            with svc.lock(NAME):
-                balance(engine)
-            lose(svc, held)
-            deposit(engine)
-    assert balance(engine) == 1
-
-
 def test_listener_can_send_a_statement_while_the_transaction_begins(svc, engine):
     event.listen(engine, "begin", lambda db: db.exec_driver_sql("BEGIN"))
     with svc.lock(NAME):

@@ -291,3 +291,11 @@ async def test_request_for_a_released_lock_is_undone_however_late_it_arrives(kv:
         async with asyncio.timeout(SECONDS_MAX), Lock(kv, "report"):
             assert len(await kv.range("report/", prefix=True)) == 1
     await eventually(lambda: len(kv._core.unfinished) == 0)
+
+
+async def test_key_that_others_may_write_is_also_polled_while_its_watch_is_silent(kv: Client, shared, monkeypatch):
+    monkeypatch.setattr("recipes._core.wait_until.POLL_SECONDS", 0.01)
+    monkeypatch.setattr(late_puts, "LATE_SECONDS", 600)
+    checks = record_checks(monkeypatch)
+    await close_with_unanswered_put(kv, shared, monkeypatch)
+    await eventually(lambda: len(checks) >= 3)
