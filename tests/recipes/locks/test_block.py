@@ -21,6 +21,14 @@ from recipes.locks.transactions import block, sqlalchemy_hooks
 pytestmark = pytest.mark.one_server_suffices
 
 
+@pytest.fixture(autouse=True)
+def _outside_any_block() -> Iterator[None]:
+    """Hide the blocks that earlier tests have left in this thread's context."""
+    token = enclosing_blocks.set(())
+    yield
+    enclosing_blocks.reset(token)
+
+
 @pytest.fixture
 def client(endpoint, namespace) -> Iterator[sync.Client]:
     with sync.Client(endpoint, namespace=namespace, timeout=60) as client:
@@ -29,6 +37,7 @@ def client(endpoint, namespace) -> Iterator[sync.Client]:
 
 @pytest.mark.asyncio
 async def test_ended_async_block_is_dropped_together_with_its_records(kv):
+    enclosing_blocks.set(())
     async with Lock(kv, "outer"):
         (outer,) = enclosing_blocks.get()
         async with Lock(kv, "inner"):
@@ -59,6 +68,7 @@ def test_new_block_drops_the_ended_blocks_that_its_context_has_inherited(client)
 
 @pytest.mark.asyncio
 async def test_request_finds_the_block_of_its_pooled_thread_only_until_that_ends(client):
+    enclosing_blocks.set(())
     lock = sync.Lock(client, "a")
     await to_thread.run_sync(lock.__enter__)
     (found,) = block.current_blocks()

@@ -822,6 +822,7 @@ def test_commit_on_sqlite_that_keeps_no_lock_fails_as_usual_if_a_reader_blocks_i
         reader.execute("BEGIN").execute("SELECT * FROM accounts")
         with pytest.raises(OperationalError, match="locked"), svc.lock(name), transaction.atomic(sqlite):
             add_one("ada", sqlite)
+    assert (balance_of("ada", sqlite), transaction.get_autocommit(sqlite)) == (0, True)
 
 
 @pytest.fixture
