@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import multiprocessing
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 
@@ -18,7 +19,8 @@ from recipes.pubsub.keys import TopicKeys
 from tests.recipes.pubsub.groups import commit_prepared, take
 from tests.recipes.pubsub.small_topics import CAPACITY, create_group, fill, payload
 from tests.support.clock import NEVER
-from tests.support.waiting import eventually
+from tests.support.platforms import needs_fork
+from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("small_topics")]
 
@@ -258,6 +260,37 @@ async def test_waiting_plain_handler_goes_on_once_its_own_group_is_behind(kv: Cl
         await eventually(lambda: published)
     finally:
         await asyncio.to_thread(svc.stop)
+
+
+@needs_fork
+@pytest.mark.processes
+@pytest.mark.slow
+async def test_forked_child_of_a_handler_gets_the_error_of_a_full_topic(kv: Client, new_service) -> None:
+    await full_topic(kv)
+    svc = new_service("shop", sync.Service)
+    exit_codes = []
+
+    def publish_in_child() -> None:
+        with pytest.raises(TopicFullError):
+            svc.publish("orders", payload(0))
+
+    @svc.task
+    def place() -> None:
+        svc.publish("audit", "began")
+        child = multiprocessing.get_context("fork").Process(target=publish_in_child)
+        child.start()
+        child.join(SECONDS_MAX / 2)
+        child.kill()
+        child.join()
+        exit_codes.append(child.exitcode)
+
+    await asyncio.to_thread(svc.start)
+    try:
+        await asyncio.to_thread(place.enqueue)
+        await eventually(lambda: exit_codes)
+    finally:
+        await asyncio.to_thread(svc.stop)
+    assert exit_codes == [0]
 
 
 async def test_refusal_in_the_body_of_a_delivery_or_a_job_uses_no_attempt(kv: Client) -> None:
