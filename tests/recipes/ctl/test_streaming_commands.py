@@ -12,6 +12,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.recipes.ctl.genuine import Running, Server
+from tests.support.etcd import OLD, newest
 from tests.support.suites import in_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -64,6 +65,8 @@ def test_watch_command_prints_the_events_under_a_prefix_from_a_given_revision(
 def test_watch_command_prints_events_like_etcdctl_in_non_default_output_formats(
     server: Server, history: int, output: str, count: int
 ) -> None:
+    if output == "json" and newest() == OLD:
+        pytest.skip("etcdctl 3.5.1 prints fewer fields of a watch response")
     seen = []
     for program in PROGRAMS:
         running = server.run(program, "watch", "w/", "w0", f"--rev={history}", "--prev-kv", "-w", output)
