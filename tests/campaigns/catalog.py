@@ -64,6 +64,7 @@ _OLD_PACKAGES = (
     "the counts include the calls within dependencies",
     "pydantic 2.9 does not accept",
     "this version of pydantic-settings",
+    "this version of SQLAlchemy",
     "this exporter mislabels",
     "with this Tornado, a handshake gets 501",
 )

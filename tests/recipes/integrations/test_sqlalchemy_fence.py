@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import version
 
 import pytest
 from sqlalchemy import Engine, MetaData, NullPool, create_engine, event, inspect, text
@@ -219,6 +220,10 @@ def test_holder_that_still_has_its_lock_gets_the_databases_error(client, engine)
 
 
 @on_postgresql
+@pytest.mark.skipif(
+    version("sqlalchemy").startswith("2.0."),
+    reason="this version of SQLAlchemy does not recognise that asyncpg has lost its connection",
+)
 @pytest.mark.parametrize("step", ["wait", "commit"])
 @pytest.mark.asyncio
 async def test_lost_async_holder_gets_session_lost_error_after_the_databases_idle_timeout(
