@@ -381,11 +381,12 @@ async def _end_all() -> None:
 
 
 def _hide_losses_of_daemons() -> None:
-    """Print no traceback for a daemon thread that ends because the exit has taken its lock or another right."""
+    """Print no traceback for a daemon thread that ends because the exit has taken its right or stopped its call."""
     report = threading.excepthook
 
     def report_other_errors(failure: threading.ExceptHookArgs) -> None:
-        if not (isinstance(failure.exc_value, SessionLostError) and threading.current_thread().daemon):
+        is_from_exit = isinstance(failure.exc_value, SessionLostError | asyncio.CancelledError)
+        if not (is_from_exit and threading.current_thread().daemon):
             report(failure)
 
     threading.excepthook = report_other_errors
