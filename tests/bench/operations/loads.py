@@ -24,6 +24,8 @@ TASKS_WARM_UP = 200
 TASKS_LEFT = 400
 """These remain in the queue during the count, because a worker claims from a short queue in another way."""
 
+SUBSCRIBERS = 100
+
 REPEATS = 100
 REPEATS_WARM_UP = 40
 
@@ -144,6 +146,47 @@ class Loads:
         topic = cache(partial(recipes.Topic, name=name))
         self._repeat_async(lambda client: topic(client).publish(PAYLOAD))
 
+    def fan_out(self, name: str) -> None:
+        """Deliver each message to many idle subscribers. One delivery is one operation."""
+
+        async def publish_in_step() -> None:
+            deliveries: asyncio.Queue[None] = asyncio.Queue()
+            counter = itertools.count(1)
+
+            async def follow() -> None:
+                async for _ in topic.subscribe(replay=True).messages():
+                    if next(counter) % SUBSCRIBERS == 0:
+                        deliveries.put_nowait(None)
+
+            async with self._client() as client, asyncio.TaskGroup() as tasks:
+                topic = recipes.Topic(client, name)
+                followers = [tasks.create_task(follow()) for _ in range(SUBSCRIBERS)]
+                while not self._meter.finished.is_set():
+                    await topic.publish(PAYLOAD)
+                    await deliveries.get()
+                    self._meter.tick(SUBSCRIBERS)
+                for follower in followers:
+                    follower.cancel()
+
+        self._meter.expect(REPEATS * SUBSCRIBERS, warm_up=REPEATS_WARM_UP * SUBSCRIBERS)
+        asyncio.run(publish_in_step())
+
+    def queue_put(self, name: str) -> None:
+        """Put items from concurrent tasks, which share their requests."""
+
+        async def put_concurrently() -> None:
+            async def repeat() -> None:
+                while not self._meter.finished.is_set():
+                    await jobs.put(PAYLOAD)
+                    self._meter.tick()
+
+            async with self._client() as client:
+                jobs = recipes.Queue(client, name)
+                await asyncio.gather(*(repeat() for _ in range(PUBLISHERS)))
+
+        self._meter.expect(MESSAGES, warm_up=10 * PUBLISHERS)
+        asyncio.run(put_concurrently())
+
     def lock(self, name: str) -> None:
         def cycle() -> None:
             with sync.Lock(client, name, ttl=LONG_SECONDS):
@@ -197,6 +240,8 @@ ROWS: dict[str, Load] = {
     "put": Loads.put,
     "enqueue": Loads.enqueue,
     "publish": Loads.publish,
+    "fan-out": Loads.fan_out,
+    "queue, concurrent producers": Loads.queue_put,
     "lock cycle": Loads.lock,
     "lock cycle, async": Loads.async_lock,
     "setting": Loads.setting,
