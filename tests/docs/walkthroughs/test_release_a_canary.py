@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import runpy
 import threading
 from collections.abc import Callable, Iterator
@@ -23,6 +24,7 @@ pytestmark = MARKS
 PAGE = "how-to/release-a-canary.md"
 USERS = 2000
 THREADS = 4
+RUN_OF_THE_GATEWAY = re.compile(r"<!-- eventually -->\n|\$ python gateway\.py\n.*\n")
 
 
 class Load:
@@ -92,7 +94,9 @@ def test_release_under_load_on_a_secured_cluster(tmp_path: Path, monkeypatch: py
         load = Load(lambda: gateway["svc"].httpx(services=[gateway["carts"]]))
 
         def release(section: str, shares: dict[str, int], versions: set[str]) -> float:
-            reader.read(section)
+            # The load takes the place of the guide's gateway. Beside the load, that program's 1,000 sequential calls
+            # can take longer than a test may wait for one line of output.
+            reader.read(RUN_OF_THE_GATEWAY.sub("", section))
             until(lambda: gateway["settings"].current.shares == shares)
             until(lambda: {instance.version for instance in gateway["carts"].available} == versions)
             return load.percent_on_new_version()
