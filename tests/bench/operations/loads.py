@@ -68,12 +68,16 @@ class Loads:
                 operation()
                 self._meter.tick()
 
+    async def _until_finished(self, step: Callable[[], Awaitable[object]], operations: int = 1) -> None:
+        """Repeat a step, which consists of that many operations."""
+        while not self._meter.finished.is_set():
+            await step()
+            self._meter.tick(operations)
+
     def _repeat_async(self, operation: Callable[[recipes.Client], Awaitable[object]]) -> None:
         async def repeat() -> None:
             async with self._client() as client:
-                while not self._meter.finished.is_set():
-                    await operation(client)
-                    self._meter.tick()
+                await self._until_finished(partial(operation, client))
 
         self._meter.expect(REPEATS, warm_up=REPEATS_WARM_UP)
         asyncio.run(repeat())
@@ -158,13 +162,14 @@ class Loads:
                     if next(counter) % SUBSCRIBERS == 0:
                         deliveries.put_nowait(None)
 
+            async def deliver() -> None:
+                await topic.publish(PAYLOAD)
+                await deliveries.get()
+
             async with self._client() as client, asyncio.TaskGroup() as tasks:
                 topic = recipes.Topic(client, name)
                 followers = [tasks.create_task(follow()) for _ in range(SUBSCRIBERS)]
-                while not self._meter.finished.is_set():
-                    await topic.publish(PAYLOAD)
-                    await deliveries.get()
-                    self._meter.tick(SUBSCRIBERS)
+                await self._until_finished(deliver, SUBSCRIBERS)
                 for follower in followers:
                     follower.cancel()
 
@@ -175,14 +180,9 @@ class Loads:
         """Put items from concurrent tasks, which share their requests."""
 
         async def put_concurrently() -> None:
-            async def repeat() -> None:
-                while not self._meter.finished.is_set():
-                    await jobs.put(PAYLOAD)
-                    self._meter.tick()
-
             async with self._client() as client:
-                jobs = recipes.Queue(client, name)
-                await asyncio.gather(*(repeat() for _ in range(PUBLISHERS)))
+                put = partial(recipes.Queue(client, name).put, PAYLOAD)
+                await asyncio.gather(*(self._until_finished(put) for _ in range(PUBLISHERS)))
 
         self._meter.expect(MESSAGES, warm_up=10 * PUBLISHERS)
         asyncio.run(put_concurrently())
