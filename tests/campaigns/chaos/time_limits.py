@@ -6,6 +6,7 @@ import ctypes
 import queue
 import signal
 import threading
+from contextlib import suppress
 from typing import Protocol
 
 
@@ -70,7 +71,11 @@ class AsyncException:
     def disarm(self) -> None:
         with self._lock:
             self._armed = None
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(self._thread, None)
+            # Replace a pending exception with one that is caught here, instead of withdrawing it with None. After a
+            # withdrawal, Python 3.11 keeps looking for the exception, and a thread that has a profile function spins
+            # in its next call until some thread receives another one.
+            with suppress(Interrupt):
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(self._thread, ctypes.py_object(Interrupt))
 
 
 class GeventTimeout:
