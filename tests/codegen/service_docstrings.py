@@ -15,10 +15,7 @@ _BLOCKING = [
     (r"\basync with svc\b", "with svc"),
     (r"Use ``with`` in a plain function, and ``async with`` in an async one\.\s+", ""),
     (r"\btask or thread\b", "thread"),
-    (
-        r"An async block is cancelled first, while a blocking(\s+)one runs",
-        r"Because a thread cannot be cancelled, the block\1runs",
-    ),
+    (r"An async block is cancelled first, while a blocking(\s+)one runs", r"Before this is raised, the block\1runs"),
     (r"(?s)On an event loop, such a view .*? On any other thread, this method", "Such a call"),
     (r"\bfor that listing\b", "for the first listing"),
     (r"\bin the background (until you call :meth:`stop`)", r"on background threads \1 or the process exits"),
