@@ -23,11 +23,17 @@ import pytest
 SUITES = ("main", "slow", "release")
 
 COSTLY_GROUPS = (
-    ("tests/docs/walkthroughs/",),
-    ("tests/examples/",),
-    ("tests/docs/guides/", "tests/bench/test_growth.py", "tests/recipes/ctl/console/test_browser.py"),
+    ("tests/docs/walkthroughs/", "tests/recipes/integrations/", "tests/recipes/pairwise/"),
+    ("tests/examples/", "tests/recipes/ctl/"),
+    (
+        "tests/docs/guides/",
+        "tests/bench/test_growth.py",
+        "tests/compatibility/differential/",
+        "tests/recipes/odd_failures/",
+        "tests/recipes/sync/",
+    ),
 )
-"""Slow tests that check no guarantee, in groups that each cost two or three minutes of CPU time."""
+"""The slow tests in each group cost several minutes of CPU time. Those that check a guarantee run in every third."""
 
 _SLOW_FILE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
 
