@@ -25,8 +25,10 @@ from recipes.client.transport.permission_advice import Need
 from recipes.client.transport.permission_errors import _needs
 from recipes.client.transport.watch import WatchHub
 from recipes.config.internals import keys_read_by
+from recipes.integrations._outbox.current_limits import CurrentLimits
 from recipes.integrations._outbox.transfer import Transfer
 from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.prefix_subscriber import PrefixSubscriber
 from recipes.service.base import BaseService
 from recipes.service.internals import recipe_uses
 from recipes.service.recipe_use import RecipeUse
@@ -74,9 +76,11 @@ def recorded() -> Iterator[dict[object, Role]]:
             _observe(patch, recipe, "__init__", partial(recorder.on_recipe, kind))
         _observe(patch, recipes.Registry, "register", recorder.on_register)
         _observe(patch, recipes.GroupSubscriber, "__init__", recorder.on_member)
+        _observe(patch, PrefixSubscriber, "__init__", recorder.on_prefix_subscriber)
         _observe(patch, BaseService, "__init__", lambda service, *_, **__: _services.add(service))
         _observe(patch, BaseService, "_publish", recorder.on_publish)
         _observe(patch, Transfer, "_publisher", recorder.on_relay)
+        _observe(patch, CurrentLimits, "of", recorder.on_relay_limits)
         _observe(patch, Channel, "unary", recorder.on_request)
         _observe(patch, WatchHub, "add", recorder.on_watch)
         yield recorder.roles
@@ -100,11 +104,19 @@ class _Recorder:
     def on_member(self, _: object, client: Any, keys: TopicKeys, group: str, *__: object, **___: object) -> None:
         self._uses(client).add(RecipeUse("subscribe", keys.name, group))
 
+    def on_prefix_subscriber(self, _: object, client: Any, prefix: str, **__: object) -> None:
+        # If a service has created the subscriber, the service's own declaration must cover it.
+        if not _library_stack():
+            self._uses(client).add(RecipeUse("broadcast", prefix, is_prefix=True))
+
     def on_publish(self, service: BaseService[Any], _: object, topic: str, *__: object, **___: object) -> None:
         self._role(service).uses[service._runtime.client.namespace].add(RecipeUse("publish", topic))
 
     def on_relay(self, transfer: Transfer, topic: str, *_: object) -> None:
         self._uses(transfer._client).add(RecipeUse("publish", topic))
+
+    def on_relay_limits(self, limits: CurrentLimits, topic: str, *_: object) -> None:
+        self._uses(limits._service._runtime.client).add(RecipeUse("publish", topic))
 
     def on_request(self, channel: Channel, path: bytes, message: bytes, *_: object, **__: object) -> None:
         self._request(channel, _needs(path.rpartition(b"/")[2].decode(), message))
