@@ -14,7 +14,7 @@ EXPECTED_SKIPS = (
     # These tests apply only to some versions of Python or pydantic, and another step has such a version.
     "eager tasks need Python 3.12",
     "a filter can return a record since Python 3.12",
-    "checks the bytecode of Python 3.13",
+    "checks the bytecode of Python 3.12 or 3.13",
     "Python itself waits for threads before the finalizers",
     "this pydantic always runs the sources",
     # These variants of parametrized tests never apply.

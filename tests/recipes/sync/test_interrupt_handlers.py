@@ -1,4 +1,4 @@
-"""Signal handlers run at backward jumps, and Python 3.13 leaves some of those outside the enclosing try block."""
+"""Signal handlers run at backward jumps, and Python 3.12 and 3.13 leave some outside the enclosing try block."""
 
 import dis
 import sys
@@ -30,7 +30,7 @@ def test_frame_that_locks_the_spare_leases_has_no_loop() -> None:
     assert "JUMP_BACKWARD" not in {one.opname for one in dis.Bytecode(SpareLeases.revoke)}
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 13), reason="checks the bytecode of Python 3.13")
+@pytest.mark.skipif(sys.version_info[:2] not in ((3, 12), (3, 13)), reason="checks the bytecode of Python 3.12 or 3.13")
 @pytest.mark.parametrize("package", [recipes, kvserver])
 def test_no_while_loop_lets_an_interrupt_bypass_its_cleanup(package) -> None:
     paths = Path(package.__file__).parent.rglob("*.py")
