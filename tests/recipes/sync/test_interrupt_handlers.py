@@ -8,7 +8,9 @@ import pytest
 
 import kvserver
 import recipes
+from recipes._core.blocking.pooled_caller import current_frames
 from recipes.client.lease_reuse import SpareLeases
+from recipes.integrations.sqlalchemy._tables import OutboxTables
 from recipes.service.shutdown import Coordinator
 from recipes.sync.bridge import run_here
 from tests.recipes.sync.unprotected_loops import unprotected_loops
@@ -26,8 +28,9 @@ def test_backward_jumps_into_a_try_block_are_covered_by_a_handler(function) -> N
     assert [one.positions.lineno for one in jumps if not is_covered(one.offset)] == []
 
 
-def test_frame_that_locks_the_spare_leases_has_no_loop() -> None:
-    assert "JUMP_BACKWARD" not in {one.opname for one in dis.Bytecode(SpareLeases.revoke)}
+@pytest.mark.parametrize("function", [SpareLeases.revoke, current_frames, OutboxTables.replace])
+def test_function_whose_cleanup_must_run_has_no_loop(function) -> None:
+    assert "JUMP_BACKWARD" not in {one.opname for one in dis.Bytecode(function)}
 
 
 @pytest.mark.skipif(sys.version_info[:2] not in ((3, 12), (3, 13)), reason="checks the bytecode of Python 3.12 or 3.13")
