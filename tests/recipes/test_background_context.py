@@ -14,6 +14,8 @@ import recipes
 from recipes import sync
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 request_id: ContextVar[str] = ContextVar("request_id")
 
 

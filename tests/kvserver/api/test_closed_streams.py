@@ -38,6 +38,8 @@ from tests.support.certificates import TestAuthority
 from tests.support.garbage import collector_off, garbage_left_by
 from tests.support.waiting import SECONDS_MAX, eventually
 
+pytestmark = pytest.mark.slow
+
 LEASE = 7
 OTHER_KEY = pb.RangeRequest(key=b"other")
 
@@ -231,8 +233,8 @@ async def check_calls(member: Member, transport: Http1, calls: list[Call]) -> No
     ("calls", "has_users", "has_tls", "run"),
     [
         pytest.param(MAIN_CALLS, False, False, run_on_fastest_loop, id="anonymous"),
-        pytest.param(ALL_CALLS, True, False, run_on_fastest_loop, id="authorized", marks=pytest.mark.slow),
-        pytest.param(MAIN_CALLS, False, True, run_on_fastest_loop, id="TLS", marks=pytest.mark.slow),
+        pytest.param(ALL_CALLS, True, False, run_on_fastest_loop, id="authorized"),
+        pytest.param(MAIN_CALLS, False, True, run_on_fastest_loop, id="TLS"),
         pytest.param(ALL_CALLS, False, False, run_server_loop, id="asyncio", marks=pytest.mark.release),
     ],
 )
@@ -277,7 +279,7 @@ CONNECTIONS = {
 }
 
 
-@pytest.mark.parametrize("has_tls", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["plain", "TLS"])
+@pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
 def test_closed_connection_leaves_no_garbage(tmp_path, has_tls):
     async def main() -> None:
         found = {}
@@ -299,7 +301,6 @@ def client_hello(context: ssl.SSLContext) -> bytes:
     return machine.output()
 
 
-@pytest.mark.slow
 def test_failed_tls_handshake_leaves_no_garbage(tmp_path, monkeypatch):
     authority = TestAuthority(tmp_path)
     stranger = TestAuthority(tmp_path, "stranger")

@@ -23,6 +23,8 @@ from recipes import Client
 from tests.kvserver.node import test_authorization as simulated
 from tests.support.garbage import collector_off
 
+pytestmark = pytest.mark.slow
+
 LARGE = b"x" * 50_000
 UNKNOWN_LEASE = 9
 FUTURE_REVISION = 999

@@ -12,6 +12,8 @@ from kvserver.proto.rpc_pb2 import PutRequest, RangeResponse
 from tests.kvserver.bbolt.stores import file_of, read_back, same
 from tests.kvserver.mvcc.sinks import Sink
 
+pytestmark = pytest.mark.slow
+
 FIRST_REVISION = 130
 """From revision 128 on, a replay copies requests without decoding them."""
 

@@ -25,7 +25,7 @@ from tests.support.processes import free_port
 from tests.support.simfs import SimFileSystem
 from tests.support.waiting import SECONDS_MAX
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 needs_selector_loop = not_on_windows("has no add_reader on its default event loop, and the server's listener needs it")
 
 FOREIGN_ADDRESS = "192.0.2.1"

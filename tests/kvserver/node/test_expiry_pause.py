@@ -13,6 +13,8 @@ from kvserver.proto import rpc_pb2 as pb
 from tests.kvserver.node.cluster import Cluster, running
 from tests.kvserver.node.shell import OTHER, Shell, Ticket, depose, failed, grant
 
+pytestmark = pytest.mark.slow
+
 LEASE = 5
 TTL = 2
 

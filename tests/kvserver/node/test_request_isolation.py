@@ -22,6 +22,8 @@ from tests.kvserver.node.cluster import Cluster, running
 from tests.kvserver.node.shell import Shell, Ticket, txn
 from tests.kvserver.node.test_authorization import Client, do, get, guarded, put, told
 
+pytestmark = pytest.mark.slow
+
 BURST = 5000
 INTERNAL = told(errors.InternalError)
 WATCH = "/etcdserverpb.Watch/Watch"

@@ -24,7 +24,7 @@ from tests.kvserver.bbolt.stores import file_of, store_of
 from tests.support.member import OPTIONS
 from tests.support.platforms import needs_linux, not_on_windows
 
-pytestmark = not_on_windows("has other rules for links, modes and open files")
+pytestmark = [pytest.mark.slow, not_on_windows("has other rules for links, modes and open files")]
 
 STORE = store_of([("put", b"colour", b"blue")])
 BACKUP = file_of(STORE)
@@ -122,7 +122,6 @@ def test_restore_fills_the_working_directory() -> None:
 
 
 @needs_linux("mount namespaces")
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("script", "real"),

@@ -33,7 +33,7 @@ from tests.support.garbage import collector_off, garbage_left_by
 from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.usefixtures("transport")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("transport")]
 
 Scenario = Callable[[Member], Awaitable[None]]
 

@@ -19,6 +19,8 @@ from recipes import Client, Tls
 from tests.kvserver.security.secured import node
 from tests.support.waiting import SECONDS_MAX, eventually
 
+pytestmark = pytest.mark.slow
+
 HANDSHAKE_SECONDS = 0.01
 
 

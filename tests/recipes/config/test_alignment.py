@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from recipes.config.documents.alignment import SEARCHED_ITEMS_MAX, differences, unified_diff
 from recipes.ctl.recovery.keydiff import key_lines
 
+pytestmark = pytest.mark.slow
+
 
 @given(st.lists(st.integers(0, 30), max_size=90), st.lists(st.integers(0, 30), max_size=90))
 def test_differences_turn_the_old_sequence_into_the_new_one(old: list[int], new: list[int]) -> None:

@@ -22,7 +22,7 @@ from tests.recipes.config.event_loop import Clock, no_task_left
 from tests.recipes.config.network import problems_of
 from tests.support.waiting import SECONDS_MAX, run_ready_tasks
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 NOT_APPLIED = [("config_not_applied", "configuration c")]
 

@@ -21,6 +21,8 @@ from recipes.ctl.console.values import show
 from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["kvctl"]
 
 

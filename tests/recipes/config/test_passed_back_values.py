@@ -12,7 +12,7 @@ from pydantic_settings import BaseSettings
 
 from recipes import Client, ConfigInvalidError, HotConfig
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 ENVIRONMENT = {
     "SHOP_TOKEN": "token-s3cret",

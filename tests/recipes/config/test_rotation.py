@@ -18,7 +18,7 @@ from recipes.config.secrets import secret_files
 from tests.recipes.config.network import problems_of
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 NOT_APPLIED = [("config_not_applied", "configuration c")]
 

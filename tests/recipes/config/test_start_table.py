@@ -30,7 +30,7 @@ from tests.support.waiting import SECONDS_MAX, eventually
 
 __all__ = ["config"]
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 DEFAULT, EARLIER, ACTIVE = 4, 5, 50
 

@@ -19,6 +19,8 @@ from recipes.config.reporting.stored_schema import store_schema
 from recipes.config.writing.model_editor import ModelEditor
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 60
 
 

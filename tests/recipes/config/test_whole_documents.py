@@ -15,7 +15,7 @@ from tests.recipes.ctl.admin.test_admin import Kvctl
 
 __all__ = ["config"]
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 class Database(BaseModel):

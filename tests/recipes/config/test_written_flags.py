@@ -11,6 +11,8 @@ from pydantic import BaseModel
 from recipes import Flag
 from tests.recipes.config.writer import Writer
 
+pytestmark = pytest.mark.slow
+
 OFF = {"enabled": False}
 ROLLOUT = {"enabled": True, "percent": 5}
 

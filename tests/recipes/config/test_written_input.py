@@ -18,6 +18,8 @@ from recipes.config.writing.model_editor import ModelEditor
 from tests.recipes.config.writer import Expanded, Write, Writer, both_writes
 from tests.support.interceptor import Requests
 
+pytestmark = pytest.mark.slow
+
 
 class Database(BaseModel):
     host: str = "localhost"

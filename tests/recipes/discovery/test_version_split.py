@@ -27,6 +27,8 @@ from recipes.discovery import load_balancing
 from recipes.discovery.instance_set import Candidates, InstanceSet, candidates, without
 from recipes.discovery.load_balancing import RandomKey, strategy_key
 
+pytestmark = pytest.mark.slow
+
 KEYS = [f"user-{number}" for number in range(2000)]
 
 

@@ -22,6 +22,8 @@ from recipes import (
 )
 from recipes.discovery.load_balancing import _fraction
 
+pytestmark = pytest.mark.slow
+
 VERSIONS = ["1.9", "1.10", "2.0"]
 """From the oldest to the newest."""
 

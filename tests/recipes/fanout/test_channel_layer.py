@@ -23,7 +23,7 @@ from tests.support.clock import NEVER
 from tests.support.interceptor import Requests
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 async def unread(peer: Group) -> list[Any]:
@@ -229,7 +229,6 @@ async def test_a_message_that_a_cancelled_worker_took_goes_to_the_next_one(
     assert await worker.receive() == ["job"]
 
 
-@pytest.mark.slow
 @pytest.mark.one_server_suffices
 async def test_unread_messages_leave_the_store_after_expiry(site: Site, endpoint: str, namespace: str) -> None:
     for kind in Group, Named:

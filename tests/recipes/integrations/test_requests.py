@@ -17,6 +17,8 @@ from tests.recipes.integrations.conftest import register
 from tests.support.processes import refusing_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 URL = "http://payments/"
 Open = Callable[..., requests.Session]
 Start = Callable[..., Backend]

@@ -16,7 +16,7 @@ from recipes.jobs.queue.txn_writes import QueueWrites
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 @pytest_asyncio.fixture

@@ -12,6 +12,8 @@ from recipes.pubsub.retention_policy import RetentionPolicy
 from recipes.pubsub.txn_writes import TopicLimits
 from recipes.sync.bridge import run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def release(open_shop, sqlite_url):

@@ -16,7 +16,7 @@ from recipes.sync import Queue, Topic
 from tests.recipes.outbox.manual_clock import ManualClock
 from tests.recipes.outbox.test_outbox import delivered
 
-pytestmark = pytest.mark.usefixtures("no_checks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_checks")]
 
 INTERVAL = EXPIRY_INTERVAL_SECONDS / 2
 
@@ -153,7 +153,6 @@ def test_unreachable_database_is_not_blamed_on_a_permission(open_shop, sqlite_ur
     assert shop.problem("inbox_not_expiring").remedy.startswith("check that the database is reachable")
 
 
-@pytest.mark.slow
 def test_missing_privilege_is_a_problem_until_it_is_granted(open_shop, postgresql, clock):
     url = postgresql.create_database()
     admin = open_shop(url, workers=False)

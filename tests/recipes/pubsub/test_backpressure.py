@@ -22,7 +22,7 @@ from tests.support.clock import NEVER
 from tests.support.platforms import needs_fork
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("small_topics")]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.usefixtures("small_topics")]
 
 WAITS = "waits for room"
 
@@ -264,7 +264,6 @@ async def test_waiting_plain_handler_goes_on_once_its_own_group_is_behind(kv: Cl
 
 @needs_fork
 @pytest.mark.processes
-@pytest.mark.slow
 async def test_forked_child_of_a_handler_gets_the_error_of_a_full_topic(kv: Client, new_service) -> None:
     await full_topic(kv)
     svc = new_service("shop", sync.Service)

@@ -10,7 +10,7 @@ from recipes.pubsub.key_listing import KeyListing
 from recipes.pubsub.subscriber import Subscriber
 from tests.recipes.pubsub.groups import KEYS
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 MESSAGES = 600
 

@@ -20,7 +20,7 @@ from recipes.client.transport import handover
 from recipes.service import handler_loops
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 @pytest.fixture

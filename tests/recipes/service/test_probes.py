@@ -35,7 +35,7 @@ from tests.support.platforms import needs_linux
 from tests.support.processes import free_port, refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 DENIED = ClientError(Code.PERMISSION_DENIED, "permission denied")
 KEY = "services/shop/127.0.0.1:1"

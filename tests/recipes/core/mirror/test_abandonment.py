@@ -24,6 +24,7 @@ from tests.support.platforms import needs_fork
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.one_server_suffices,
     pytest.mark.filterwarnings("ignore:This process:DeprecationWarning"),  # Some tests fork with threads deliberately.
 ]
