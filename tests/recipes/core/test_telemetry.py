@@ -10,7 +10,6 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
-from importlib.metadata import version
 from itertools import pairwise
 from typing import Literal
 
@@ -22,7 +21,6 @@ from opentelemetry.sdk.trace import ReadableSpan, Span, Tracer, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
-from packaging.version import Version
 from prometheus_client import start_http_server
 from prometheus_client.parser import text_string_to_metric_families
 from pydantic import BaseModel
@@ -35,7 +33,7 @@ from recipes._runtime import instruments
 from recipes.testing import EmbeddedNode, FaultProxy, expire_session
 from recipes.testing.plugin import kv_env, kv_service
 from tests.recipes.conftest import Connect
-from tests.support.telemetry import reset_providers
+from tests.support.telemetry import needs_correct_exporter, reset_providers
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -443,10 +441,7 @@ class Settings:
     size: int = 0
 
 
-@pytest.mark.skipif(
-    Version(version("opentelemetry-exporter-prometheus")) < Version("0.61b0"),
-    reason="this exporter mislabels a metric whose series have different attributes",
-)
+@needs_correct_exporter
 @pytest.mark.asyncio
 async def test_prometheus_scrape_shows_the_recipe_metrics(
     kv: Client, endpoint: str, namespace: str, scrape: Scrape

@@ -18,7 +18,7 @@ from recipes._runtime import instruments
 from recipes.service import metrics
 from recipes.testing.plugin import kv_env, kv_service
 from tests.recipes.service.probing import Scrape
-from tests.support.telemetry import reset_providers
+from tests.support.telemetry import needs_correct_exporter, reset_providers
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -76,6 +76,7 @@ async def test_each_attempt_is_counted_once_with_its_outcome(kv_service, caplog:
     assert failure.message_id in failure.getMessage()
 
 
+@needs_correct_exporter
 async def test_provider_gets_every_value_under_the_same_names_and_no_scrape_has_duplicates(
     kv_service, provider: MeterProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
