@@ -2,17 +2,9 @@
 
 from __future__ import annotations
 
-from importlib.metadata import version
-
 import pytest
-from packaging.version import Version
 
 from recipes._runtime import instruments
-
-needs_correct_exporter = pytest.mark.skipif(
-    Version(version("opentelemetry-exporter-prometheus")) < Version("0.61b0"),
-    reason="this exporter mislabels a metric whose series have different attributes",
-)
 
 
 def reset_providers(monkeypatch: pytest.MonkeyPatch) -> None:

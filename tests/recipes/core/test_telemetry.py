@@ -33,7 +33,8 @@ from recipes._runtime import instruments
 from recipes.testing import EmbeddedNode, FaultProxy, expire_session
 from recipes.testing.plugin import kv_env, kv_service
 from tests.recipes.conftest import Connect
-from tests.support.telemetry import needs_correct_exporter, reset_providers
+from tests.support.prometheus_exporter import needs_correct_exporter
+from tests.support.telemetry import reset_providers
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow

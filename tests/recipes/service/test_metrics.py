@@ -18,7 +18,8 @@ from recipes._runtime import instruments
 from recipes.service import metrics
 from recipes.testing.plugin import kv_env, kv_service
 from tests.recipes.service.probing import Scrape
-from tests.support.telemetry import needs_correct_exporter, reset_providers
+from tests.support.prometheus_exporter import needs_correct_exporter
+from tests.support.telemetry import reset_providers
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
