@@ -402,6 +402,8 @@ def test_forked_child_runs_validators_and_does_not_wait_for_the_calls_of_its_par
         parent = os.getpid()
         reject()
         is_running.wait()
+        # An update of the malformed document would fail until the parent's report of the rejection is stored.
+        kv.put("c", {"size": 1})
         for drops_hooks in (False, True):
             if not (child := os.fork()):
                 if drops_hooks:  # as a child of multiprocessing does
