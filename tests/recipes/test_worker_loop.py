@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -13,6 +14,7 @@ from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect
 from tests.recipes.leases import revoke_unannounced
 from tests.recipes.timeouts import short_timeout
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
@@ -114,7 +116,10 @@ async def test_worker_loop_stop_waits_for_running_handlers(kv: Client, kind: str
 
 
 @pytest.mark.parametrize("how", ["drain", "twice"])
-async def test_hung_handlers_are_cancelled_and_their_items_retried_without_backoff(kv: Client, how: str) -> None:
+async def test_hung_handlers_are_cancelled_and_their_items_retried_without_backoff(
+    kv: Client, how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "recipes")
     queue = Queue(kv, "mail")
     await queue.put("x")
     under_way = asyncio.Event()
@@ -127,7 +132,8 @@ async def test_hung_handlers_are_cancelled_and_their_items_retried_without_backo
     await asyncio.wait_for(under_way.wait(), SECONDS)
     running.cancel()
     if how == "twice":
-        await asyncio.wait({running}, timeout=0.05)
+        # Only a cancellation that arrives during the drain period ends that period.
+        await eventually(lambda: f"waiting up to {SECONDS} s" in caplog.text)
         running.cancel()
     with pytest.raises(asyncio.CancelledError):
         await asyncio.wait_for(running, SECONDS)
