@@ -59,8 +59,8 @@ RELEASES = (
     V0_17,
 )
 
-LATEST = V0_16
-LATEST_VERSION = "0.16.0"
+LATEST = V0_17
+LATEST_VERSION = "0.17.0"
 """The last release before this checkout's version. The benchmarks compare with it, and many tests run beside it."""
 
 
