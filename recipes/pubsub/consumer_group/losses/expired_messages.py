@@ -6,7 +6,7 @@ adds :func:`uncounted_losses` to the stored counts.
 
 While the store's history has the messages, they are listed and the count is exact. After a compaction, it is the
 offsets that the group's records list as pending, plus the messages after its furthest shard. In the one bucket in which
-the group stopped, those are interpolated.
+the group stopped, those are interpolated. So are the messages of parked keys.
 
 A member's role may forbid the fold. It then charges only its own group, and stores up to which offset.
 """
@@ -130,6 +130,11 @@ class _Expired:
     def _estimate(self, shards: Sequence[ShardProgress], after: int) -> int:
         last = max((bucket.mod_revision for bucket in self.compacted), default=0)
         pending = sum(after < offset <= last for shard in shards for offset in shard.left)
+        for shard in shards:
+            for key in shard.parked.values():
+                pending += sum(after < offset <= last for offset in key.left)
+                expired = max(0, min(last, shard.reached) - max(after, key.reached))
+                pending += math.ceil(key.passed_over * expired / max(1, shard.reached - key.reached))
         # Use the furthest shard: an idle shard's record lags although it has missed nothing.
         reached = max(after, *(max(shard.offset, shard.through) for shard in shards))
         batched = self.state.keys.batched_messages(self.state.buckets)

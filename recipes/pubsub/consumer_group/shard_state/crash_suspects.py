@@ -88,9 +88,11 @@ class CrashSuspects:
             if message.id not in self._attempts.tries and self._attempts.tries_max > 1:
                 self._attempts.count(message.id)
 
-    def forget_deleted(self) -> None:
-        """Drop the inherited batch sizes of the messages that were not found. All must have been read."""
-        self._split = {message_id: size for message_id, size in self._split.items() if message_id in self.marked}
+    def forget_deleted(self, unread_keys: tuple[str, ...] = ()) -> None:
+        """Drop the inherited batch sizes of the messages that were not found, except those of some keys."""
+        self._split = {
+            one: size for one, size in self._split.items() if one in self.marked or one.startswith(unread_keys)
+        }
 
     def suspicion(self, message: Message) -> Suspicion:
         """Return what a marked message's history implies for its next call."""
