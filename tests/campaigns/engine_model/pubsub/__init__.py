@@ -4,7 +4,8 @@
 - No false alarm: no handled message is reported as lost, and a healthy fleet has no problems.
 - Order and time: a key's messages are first handled in order, and no retry begins before it is due.
 - Effects: a call that outlives its timeout overwrites no later message of its key, unless the group may give up on it.
-- Isolation: a message with a working handler arrives within a bounded time, whatever other keys do.
+- Isolation: a message with a working handler arrives within a bounded time, whatever other keys do, and
+  however long their backlogs are. Most scripts lower a shard's limit, so that it parks keys.
 - Kinds: a kind is not ignored while a member declares it, and uses no attempt at a member that does not.
 - Batches: only a message that fails alone uses an attempt. A crash does not end batching.
 - Crashes: a message that kills its process is dead-lettered, and takes no other message with it.

@@ -87,8 +87,8 @@ class CallLedger:
     # crashes
 
     def check_crashed_batches(self) -> None:
-        """A crash may halve a batch. Only failures, timeouts, deploys and further faults may split it more."""
-        if any(message.failures or message.hangs for message in self._group.histories):
+        """A crash may halve a batch. Only failures, releases, timeouts, deploys and other faults may split it more."""
+        if any(message.failures or message.hangs or message.returned_by for message in self._group.histories):
             return
         for crashed in (call for call in self._calls if call.crashed_at < math.inf):
             release = crashed.worker.release

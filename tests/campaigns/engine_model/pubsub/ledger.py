@@ -48,6 +48,7 @@ class Message:
     crashes: int = 0
     # This is "release" or "nack": the method that the handler calls until the `awaited` messages are settled.
     returned_by: str = ""
+    delay: float = 0
     awaited: Sequence[Message] = ()
     fixed_kind: str = ""
     # This counts how many of the planned `crashes` have happened so far.
@@ -78,7 +79,8 @@ class Message:
 class Attempt:
     """A call of a handler. ``tries`` counts the earlier failures, as its delivery says.
 
-    Its outcome is "split" if it failed or timed out in a batch with other messages, and "late" if it timed out alone.
+    Its outcome is "split" if it failed, timed out or was held back in a batch with other messages,
+    and "late" if it timed out alone.
     It is "release" or "nack" if the handler called that method.
     ``timeouts`` says how often the handler's timeout passes during a call with only this message.
     """
@@ -86,6 +88,7 @@ class Attempt:
     worker: Worker
     tries: int
     timeouts: int = 0
+    is_late: bool = False
     outcome: str = "unfinished"
     ended_at: float = math.inf
 
@@ -320,13 +323,17 @@ class GroupLedger:
         return is_exhausted or message in self.to_skip
 
     def _check_retry(self, message: Message, attempt: Attempt) -> None:
-        for failed in filter(self._is_committed, self.histories[message].ended("failed")):
+        history = self.histories[message]
+        for failed in filter(self._is_committed, history.ended("failed")):
             delay = failed.worker.release.retry_delay * RETRY_FACTOR**failed.tries
             due = failed.ended_at + (min(delay, ENDLESS_RETRY_SECONDS_MAX) if self._max_tries == math.inf else delay)
             if (early := due - self._simulation.world.now) > CLOCK_RESOLUTION_SECONDS:
                 self._simulation.report("time/early", f"{self.name} retries {message} {early:.3f} s before it is due")
             if attempt.tries <= failed.tries:
                 self._simulation.report("time/tries", f"{self.name} has forgotten a failed attempt of {message}")
+        for returned in filter(self._is_committed, history.ended("release") + history.ended("nack")):
+            if (early := returned.ended_at + message.delay - self._simulation.world.now) > CLOCK_RESOLUTION_SECONDS:
+                self._simulation.report("time/early", f"{self.name} repeats {message} {early:.3f} s before it is due")
 
     def _check_tries(self, message: Message, attempt: Attempt) -> None:
         is_explained = attempt.tries <= self.histories[message].tries_used

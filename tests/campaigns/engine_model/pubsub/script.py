@@ -6,6 +6,7 @@ from dataclasses import asdict, replace
 from random import Random
 from typing import Literal
 
+from recipes.pubsub.consumer_group.offsets import LEFT_MAX
 from tests.campaigns.engine_model.script import Deploy, Drain, Kill, Outage, Record, Script, Step, random_script, record
 
 MAX_TRIES = 3
@@ -18,6 +19,12 @@ TIMEOUT_SECONDS = 2
 
 ISOLATION_SECONDS = 20
 """How long the healthy messages of a :class:`Burst` may take: more than all the calls that precede them."""
+
+BUSY_ISOLATION_SECONDS = 150
+"""The same in a script with other steps, whose slow calls, pauses and downtimes may come first."""
+
+SMALL_LEFT_MAX = 10
+"""The unfinished messages at which most scripts' shards are at their limit, so that a short burst parks its keys."""
 
 
 @record
@@ -39,6 +46,7 @@ class Release(Record):
         matches_kinds: Whether each group has a handler for two of the three kinds of message.
         adds_kind: Whether it then has one for the third kind too.
         timeout: That of the handlers, which are then plain functions.
+        left_max: The library's limit of unfinished messages per shard.
     """
 
     shards: int = 2
@@ -51,6 +59,7 @@ class Release(Record):
     batch: int | None = None
     adds_kind: bool = False
     timeout: float | None = None
+    left_max: int = LEFT_MAX
 
 
 @record
@@ -83,20 +92,26 @@ class Publish(Step):
 
 @record
 class Burst(Step):
-    """Publish messages that cannot be handled yet, and healthy ones that must not wait for them. Each has its own key.
+    """Publish messages that cannot be handled yet, and healthy ones that must not wait for them, with different keys.
 
     Attributes:
         trouble: What happens to the first sort. They always fail, or have the kind that only some releases declare, or
             the handler releases or nacks them until it has had the healthy ones.
-        count: How many of them there are.
+        count: How many keys they have.
         healthy: How many healthy ones there are.
         is_spread: Whether the two sorts are shuffled. Otherwise the healthy ones come last.
+        backlog: How many messages each of those keys has.
+        delay: That of a release or a nack.
+        txn: How many messages share an offset.
     """
 
     trouble: Literal["fails", "new kind", "release", "nack"]
     count: int = 1
     healthy: int = 1
     is_spread: bool = False
+    backlog: int = 1
+    delay: float = 0
+    txn: int = 20
 
 
 @record
@@ -129,7 +144,7 @@ def generate(seed: int) -> Script:
     occasional = [Deploy, Downtime, Downtime, Drain, Kill, Outage, Pause, Skip, Skip]
     script = random_script(seed, _release, _step, usual=[Publish, Publish, Publish, Deploy], occasional=occasional)
     rng = Random(f"variations {seed}")
-    for vary in (_with_changing_kinds, _with_crashes, _with_hangs):
+    for vary in (_with_changing_kinds, _with_crashes, _with_hangs, _with_stuck_keys):
         script = vary(rng, script)
     return script
 
@@ -141,6 +156,9 @@ def _burst_script(seed: int) -> Script:
     release = Release(shards=pick([1, 2, 8]), concurrency=pick([1, 1, 3]), retry_delay=1)
     trouble = pick(["fails", "fails", "new kind", "release", "nack"])
     is_spread = rng.random() < 0.5
+    if seed % 40 == 39:
+        burst = Burst(0, pick(["release", "nack"]), 1, 40, backlog=LEFT_MAX + 100, delay=1)
+        return Script(seed, replace(release, max_tries=None, batch=50), (burst,))
     if trouble == "fails":
         release = replace(release, batch=pick([50, 500]), max_tries=1)
         return Script(seed, release, (Burst(0, trouble, pick([40, 120]), 200, is_spread),))
@@ -190,6 +208,20 @@ def _with_hangs(rng: Random, script: Script) -> Script:
 
     release = replace(script.release, timeout=TIMEOUT_SECONDS)
     return replace(script, release=release, steps=tuple(map(vary, script.steps)))
+
+
+def _with_stuck_keys(rng: Random, script: Script) -> Script:
+    """In most scripts, add keys that fail or are released while their backlogs are beyond a shard's limit."""
+    if rng.random() >= 0.8:
+        return script
+    pick = rng.choice
+    trouble = pick(["release", "nack", "nack"]) if script.release.max_tries is None else "release"
+    # Begin shortly before one of the steps, so that this step meets parked keys.
+    at = max(0, pick(script.steps).at - pick([0.3, 1]))
+    backlog = SMALL_LEFT_MAX + pick([2, 8])
+    burst = Burst(at, trouble, pick([1, 1, 2]), 6, rng.random() < 0.3, backlog, pick([1, 3, 6]), pick([1, 3, 20]))
+    steps = sorted([*script.steps, burst], key=lambda step: step.at)
+    return replace(script, release=replace(script.release, left_max=SMALL_LEFT_MAX), steps=tuple(steps))
 
 
 def episode(rng: Random, script: Script, at: float) -> list[Step]:

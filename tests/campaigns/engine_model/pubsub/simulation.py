@@ -7,7 +7,7 @@ import json
 import logging
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -22,11 +22,14 @@ from recipes.errors import InUseError, RecipeError
 from recipes.primitives.keys import ASSIGNMENT, MEMBERS
 from recipes.pubsub.consumer_group.admin.seek import seek
 from recipes.pubsub.consumer_group.admin.steering import pause_group, resume_group, skip_message
+from recipes.pubsub.consumer_group.offsets import LEFT_MAX
+from recipes.pubsub.consumer_group.shard_state import backlog
 from recipes.pubsub.keys import SHARDS, TopicKeys
 from tests.campaigns.engine_model.fleet import Worker, new_service
 from tests.campaigns.engine_model.pubsub.calls import Call, CallLedger
 from tests.campaigns.engine_model.pubsub.ledger import KINDS, Attempt, GroupLedger, Message, TopicLedger, worker_of
 from tests.campaigns.engine_model.pubsub.script import (
+    BUSY_ISOLATION_SECONDS,
     ISOLATION_SECONDS,
     MAX_TRIES,
     POISON,
@@ -58,10 +61,12 @@ CONVERGE_SECONDS = 30.0
 
 SKIP_SECONDS = 2.0
 
-BURST_TXN_MESSAGES = 20
+STUCK_SECONDS = 4.0
 
 LOSS_WARNING = re.compile(r"(trimmed|deleted|expired).* before .*handled")
 LOSS_PROBLEM = "messages_lost"
+
+PARKED_LOG = "a shard has parked a key"
 
 GIVE_UP_WARNING = "is still running, but its keys proceed"
 
@@ -76,6 +81,10 @@ class Paid(BaseModel):
 
 class Audited(BaseModel):
     kind: Literal["audited"]
+
+
+def _unfinished(group: GroupLedger, messages: Sequence[Message]) -> list[Message]:
+    return [one for one in messages if not (group.histories[one].is_settled or one.is_deleted)]
 
 
 class PubSub(Simulation):
@@ -96,12 +105,19 @@ class PubSub(Simulation):
         self._one_seek = asyncio.Lock()
         self._one_pause = asyncio.Lock()
         self._loss_warnings: list[str] = []
+        self._has_parked = False
+        self.network.observe(KEYS.groups, self._on_record_events)
         self.network.observe(KEYS.messages, self._topic.on_events)
         for group in self._groups:
             self.network.observe(KEYS.dead_letters(group.name)[0], group.on_letter_events)
             self.network.observe(KEYS.messages, group.on_message_events)
             self.network.observe(KEYS.partitions(group.name) + MEMBERS, partial(self._on_member_events, group))
             self.network.observe(KEYS.partitions(group.name) + ASSIGNMENT, self._calls[group].on_assignment_events)
+
+    def _on_record_events(self, events: list[Event]) -> None:
+        if not self._has_parked and any(b'"parked": {' in event.kv.value for event in events):
+            self._has_parked = True
+            self.log(PARKED_LOG)
 
     # group membership
 
@@ -139,17 +155,17 @@ class PubSub(Simulation):
 
     def _handlers(self, worker: Worker, group: GroupLedger) -> list[Callable[..., object]]:
         def plain(deliveries: list[Delivery]) -> None:
-            with self._handling(worker, group, deliveries) as seconds:
+            with self._handling(worker, group, deliveries) as (seconds, attempts):
                 current_thread().block(seconds)
-                if give_back := self._give_back(group, deliveries[0]):
+                for give_back in self._give_back(group, deliveries, attempts):
                     give_back()
             if not worker.is_alive:
                 current_thread().block(None)
 
         async def coroutine(deliveries: list[Delivery]) -> None:
-            with self._handling(worker, group, deliveries) as seconds:
+            with self._handling(worker, group, deliveries) as (seconds, attempts):
                 await asyncio.sleep(seconds)
-                if give_back := self._give_back(group, deliveries[0]):
+                for give_back in self._give_back(group, deliveries, attempts):
                     await give_back()
             if not worker.is_alive:
                 await asyncio.Future()
@@ -179,45 +195,56 @@ class PubSub(Simulation):
             return [plain if is_blocking else coroutine]
         return [plain_single if is_blocking else single]
 
-    def _give_back(self, group: GroupLedger, delivery: Delivery) -> Callable[[], Any] | None:
-        """Return what a handler calls if a message depends on others that it has not had yet."""
-        message = self._topic.message_of(delivery.message.value)
-        if all(group.histories[other].is_settled for other in message.awaited):
-            return None
-        history = group.histories[message]
-        group.end(message, history.attempts[-1], message.returned_by)
-        return delivery.release if message.returned_by == "release" else partial(delivery.nack, delay=0)
+    def _give_back(
+        self, group: GroupLedger, deliveries: list[Delivery], attempts: list[Attempt]
+    ) -> Iterator[Callable[[], Any]]:
+        """Yield what a handler calls for the messages that depend on others which it has not had yet."""
+        held_keys = set()
+        for delivery, attempt in zip(deliveries, attempts, strict=True):
+            message = self._topic.message_of(delivery.message.value)
+            if message.key in held_keys:
+                group.end(message, attempt, "split")
+            elif _unfinished(group, message.awaited):
+                held_keys.add(message.key)
+                # The library ignores what a call does after its timeout.
+                group.end(message, attempt, "split" if attempt.is_late else message.returned_by)
+                yield partial(getattr(delivery, message.returned_by), delay=message.delay)
 
     @contextmanager
-    def _handling(self, worker: Worker, group: GroupLedger, deliveries: list[Delivery]) -> Iterator[float]:
+    def _handling(
+        self, worker: Worker, group: GroupLedger, deliveries: list[Delivery]
+    ) -> Iterator[tuple[float, list[Attempt]]]:
         messages = [self._topic.message_of(delivery.message.value) for delivery in deliveries]
         seconds = max(self._duration(group, message) for message in messages)
         timeouts = int(seconds / (worker.release.timeout or math.inf))
-        attempts = [Attempt(worker, one.tries, timeouts if len(messages) == 1 else 0) for one in deliveries]
+        attempts = [
+            Attempt(worker, one.tries, timeouts if len(messages) == 1 else 0, timeouts > 0) for one in deliveries
+        ]
         for place, message in enumerate(messages):
             group.begin(message, attempts[place], messages[:place])
         call = self._calls[group].begin(worker, dict(zip(messages, attempts, strict=True)))
         self._last_call_ends_at = max(self._last_call_ends_at, self.world.now + seconds)
-        yield seconds
+        yield seconds, attempts
         culprit = next((message for message in messages if message.kills < message.crashes), None)
         if group.name == "billing" and culprit is not None:
             self.log(f"{culprit} kills its process")
             culprit.kills += 1
             call.crashed_at = self.world.now
             self.fleet.kill(worker)
-        elif attempts[0].outcome == "unfinished":
-            self._end_call(group, call, is_late=timeouts > 0)
+        else:
+            call.attempts = {one: attempt for one, attempt in call.attempts.items() if attempt.outcome == "unfinished"}
+            self._end_call(group, call, is_late=timeouts > 0, is_alone=len(messages) == 1)
 
     def _duration(self, group: GroupLedger, message: Message) -> float:
         may_hang = self.script.release.timeout is not None and not group.histories[message].attempts
         return message.hangs if may_hang and message.hangs else message.seconds
 
-    def _end_call(self, group: GroupLedger, call: Call, *, is_late: bool) -> None:
+    def _end_call(self, group: GroupLedger, call: Call, *, is_late: bool, is_alone: bool) -> None:
         is_poisoned = any(len(group.histories[one].ended("failed")) < one.failures for one in call.attempts)
         fails = group.name == "billing" and is_poisoned
         if not fails and not is_late:
             outcome = "handled"
-        elif len(call.attempts) > 1:
+        elif not is_alone:
             outcome = "split"
         else:
             outcome = "late" if is_late else "failed"
@@ -250,6 +277,7 @@ class PubSub(Simulation):
     # the steps
 
     async def set_up(self) -> None:
+        backlog.LEFT_MAX = self.script.release.left_max
         self._client = new_service("operator").client
 
     async def take(self, step: Step) -> None:
@@ -319,13 +347,19 @@ class PubSub(Simulation):
             await asyncio.sleep(step.every)
 
     async def _burst(self, step: Burst) -> None:
-        troubles = [step.trouble] * step.count + [None] * step.healthy
+        troubles = [step.trouble] * (step.count * step.backlog) + [None] * step.healthy
         if step.is_spread:
             self.world.rng.shuffle(troubles)
         messages = []
         healthy: list[Message] = []
-        for number, trouble in enumerate(troubles, len(self._topic.messages)):
-            message = Message(number, f"visitor {number}", 0, 0.01, fixed_kind=KINDS[0])
+        first = len(self._topic.messages)
+        for number, trouble in enumerate(troubles, first):
+            key = (
+                f"visitor {number}"
+                if trouble is None
+                else f"stuck {first + (len(messages) - len(healthy)) % step.count}"
+            )
+            message = Message(number, key, 0, 0.01, delay=step.delay, fixed_kind=KINDS[0])
             if trouble is None:
                 healthy.append(message)
             elif trouble == "fails":
@@ -338,18 +372,20 @@ class PubSub(Simulation):
             messages.append(message)
         self._topic.messages += messages
         importer = new_service("importer")
-        for start in range(0, len(messages), BURST_TXN_MESSAGES):
-            await self._send(importer, lambda request: request(), messages[start : start + BURST_TXN_MESSAGES])
-        await self._check_isolation(self._groups[0], healthy)
+        # Until its healthy messages are published, a stuck key stays parked, and meets the script's next steps.
+        is_alone = self.script.release.left_max == LEFT_MAX
+        healthy_from = len(messages) if is_alone else messages.index(healthy[-1]) // step.txn * step.txn
+        for start in range(0, len(messages), step.txn):
+            if start == healthy_from:
+                await asyncio.sleep(STUCK_SECONDS)
+            await self._send(importer, lambda request: request(), messages[start : start + step.txn])
+        await self._check_isolation(self._groups[0], healthy, ISOLATION_SECONDS if is_alone else BUSY_ISOLATION_SECONDS)
 
-    async def _check_isolation(self, group: GroupLedger, healthy: list[Message]) -> None:
+    async def _check_isolation(self, group: GroupLedger, healthy: list[Message], seconds: float) -> None:
         """The time counts from the end of the last fault."""
-
-        def late() -> list[Message]:
-            return [message for message in healthy if not group.histories[message].is_settled]
-
-        while not await self.wait_until(lambda: not late(), ISOLATION_SECONDS):
-            if not self.fleet.had_fault(None, self.world.now - ISOLATION_SECONDS):
+        late = partial(_unfinished, group, healthy)
+        while not await self.wait_until(lambda: not late(), seconds):
+            if not self.fleet.had_fault(None, self.world.now - seconds):
                 self.report("isolation/delay", f"{len(late())} of {len(healthy)} healthy messages wait for other keys")
                 # Clear the list, so that the messages that wait for these healthy ones can finish and the run can end.
                 healthy.clear()
