@@ -1,4 +1,4 @@
-"""How a trim of handled messages counts the losses of a group that it has ignored, such as a retired one."""
+"""How a trim of handled messages counts the losses of a group that was rewound meanwhile."""
 
 from __future__ import annotations
 
