@@ -418,6 +418,19 @@ async def test_commit_on_a_full_store_is_never_repeated_unchanged(shard, change,
     assert await attempts_on_a_full_store(shard) == attempts
 
 
+async def test_full_store_gets_only_the_offset_of_the_oldest_parked_key_in_the_end(shard, monkeypatch):
+    monkeypatch.setattr("recipes.pubsub.consumer_group.shard_state.backlog.LEFT_MAX", 2)
+    [first] = shard.deliver([message(1, 0)])
+    shard.backlog.failed(first, "an error", due=10**9)
+    shard.backlog.done(*shard.deliver([message(2, 0), message(3, 0), message(4)]))
+
+    await attempts_on_a_full_store(shard)
+
+    *fuller, last = [request.record for request in shard.network.requests("commit")][-4:]
+    assert all(record.parked and record.has_handled(4) for record in fuller)
+    assert (last.offset, last.reached, last.parked) == (0, 0, {})
+
+
 async def test_first_record_is_created_from_the_reserve_of_a_full_store(kv):
     shard = ManualShard(kv, await Claim.acquire(kv))
     shard.network.fail("commit", store_full())

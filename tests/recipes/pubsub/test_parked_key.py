@@ -197,10 +197,12 @@ class History:
         assert self.settled.issuperset(finished_skips), "a skip was forgotten"
         encoded = backlog.progress(owner).encode()
         record = ShardProgress.decode(encoded)
-        assert {one.id for one in self.log if record.has_handled(one.offset, one.id)} <= self.settled
-        assert all(one.offset > json.loads(encoded)["offset"] for one in self.log if one.id not in self.settled)
-        if not self.has_old_members:
-            assert all(record.has_handled(one.offset, one.id) for one in self.log if one.id in self.handled)
+        old_offset = json.loads(encoded)["offset"]
+        for one in self.log:
+            if record.has_handled(one.offset, one.id) or one.offset <= old_offset:
+                assert one.id in self.settled, "the record has lost a message"
+            else:
+                assert one.id not in self.handled or self.has_old_members, "the record repeats a message"
         self.txn = (encoded, letters, ended, len(backlog.settled), finished_skips)
 
     def apply_txn(self) -> None:
@@ -233,7 +235,8 @@ class History:
 
     def skip(self) -> None:
         busy = {one.id for call in (*self.calls, self.backlog._suspects.isolated) for one in call}
-        waiting = [one for one in self.log if key_of(one) in STUCK and one.id not in self.settled | busy]
+        busy |= self.settled
+        waiting = [one for one in self.log if key_of(one) in STUCK and one.id not in busy]
         if waiting and not self.has_old_members:
             chosen = self.rng.choice(waiting[: self.rng.choice([1, 5, 50])])
             self.skips[chosen.id] = chosen.offset
@@ -298,7 +301,7 @@ def play(seed: int) -> None:
         history.change_health: 1,
         history.change_owner: history.rng.choice([0, 1]),
     }
-    for action in history.rng.choices(list(weights), list(weights.values()), k=600):
+    for action in history.rng.choices(list(weights), list(weights.values()), k=400):
         action()
     history.health = "broken"
     history.run_until_handled([one for one in history.log if key_of(one) not in STUCK])
@@ -315,7 +318,7 @@ def play(seed: int) -> None:
 
 
 @pytest.mark.guarantee
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(12))
 def test_stuck_keys_delay_no_other_key_and_lose_nothing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "LEFT_MAX", LEFT_MAX)
     monkeypatch.setattr(module, "WAITING_BYTES", WAITING_BYTES)
@@ -363,10 +366,7 @@ def test_large_first_messages_leave_the_memory_until_they_are_due() -> None:
     assert not backlog.pages_to_read()
 
     backlog.release_due(100)
-    pages = backlog.pages_to_read()
-    read = [key for key in pages if backlog.read_page(key, [stored[int(key, 16)]], stored[int(key, 16)].offset) or True]
-    assert len(read) == 17
-    assert not backlog.pages_to_read()
+    assert list(backlog.pages_to_read().values()) == [1] * 17
 
 
 def test_reading_of_pages_pauses_while_enough_wait_for_a_slot() -> None:

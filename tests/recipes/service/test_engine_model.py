@@ -16,6 +16,7 @@ from tests.campaigns.engine_model.config import Release as ConfigRelease
 from tests.campaigns.engine_model.examples import EXAMPLES
 from tests.campaigns.engine_model.permissions import Revoke
 from tests.campaigns.engine_model.pubsub.script import POISON, Burst, Downtime, Limits, Publish, Release
+from tests.campaigns.engine_model.pubsub.simulation import PARKED_LOG
 from tests.campaigns.engine_model.script import (
     ClockStep,
     DelayWatches,
@@ -201,6 +202,14 @@ def test_script_gives_the_same_trace_in_every_process() -> None:
     [first] = run_scripts("pubsub", [script])
     [second] = run_scripts("pubsub", [script])
     assert first.splitlines() == second.splitlines()
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.processes
+def test_most_scripts_of_pubsub_park_a_key() -> None:
+    traces = run_scripts("pubsub", map(SCENARIOS["pubsub"].script_of, range(10, 14)))
+    assert sum(PARKED_LOG in trace for trace in traces) >= 2
 
 
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:

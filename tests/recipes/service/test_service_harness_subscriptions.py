@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from recipes import sync
@@ -37,3 +39,51 @@ def test_harness_stops_at_an_endless_failure_and_retries_it_in_the_next_run(kv_s
         is_down = False
         harness.run_until_idle()
     assert handled == ["b1", "a1", "a2"]
+
+
+@pytest.mark.parametrize(("method", "keys", "tries"), [("nack", 2, 2), ("release", 2, 0), ("release", 120, 0)])
+def test_harness_skips_the_delay_of_a_nack_or_a_release(kv_service, method, keys, tries):
+    svc = sync.Service("billing")
+    svc.topic("orders", shards=1)
+    calls = Counter()
+    handled = []
+
+    @svc.subscribe("orders")
+    def record(key: str, delivery: sync.Delivery) -> None:
+        calls[key] += 1
+        if calls[key] <= 2:
+            getattr(delivery, method)(delay=3600)
+        else:
+            handled.append(delivery.tries)
+
+    harness = kv_service(svc)
+    with svc:
+        for key in map(str, range(keys)):
+            svc.publish("orders", key, key=key)
+        harness.run_until_idle()
+    assert handled == [tries] * keys
+
+
+def test_harness_runs_the_delayed_task_that_a_released_message_waits_for(kv_service):
+    svc = sync.Service("billing")
+    events = []
+
+    @svc.task(max_tries=1)
+    def approve(job: sync.Job) -> None:
+        events.append(f"attempt {job.tries}")
+        if len(events) == 1:
+            job.release(delay=3600)
+
+    @svc.subscribe("orders")
+    def ship(order: str, delivery: sync.Delivery) -> None:
+        if len(events) < 2:
+            delivery.release(delay=3600)
+        else:
+            events.append(order)
+
+    harness = kv_service(svc)
+    with svc:
+        approve.enqueue()
+        svc.publish("orders", "shipped")
+        harness.run_until_idle()
+    assert events == ["attempt 1", "attempt 1", "shipped"]

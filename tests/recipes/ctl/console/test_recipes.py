@@ -281,6 +281,22 @@ async def test_topics_page_shows_the_dead_letters_of_a_consumer_group(kv: Client
     assert re.search(row, await look("/topics", topic="orders"))
 
 
+async def test_topics_page_names_a_stuck_key_and_retries_it_now(kv: Client, ann: FormClient, look: Open) -> None:
+    orders = Topic(kv, "orders")
+    await orders.publish_many(["invoice <1>", "invoice <2>"], key="<b>acme</b>")
+    async with orders.consume("billing", shards=1, ttl=600) as group:
+        delivery = await group.next(timeout=SECONDS)
+        await delivery.nack("status <410>", delay=3600)
+        page = await look("/topics", topic="orders")
+        assert re.search(r"2 messages are waiting for key '<b>acme</b>'.* Last error: status <410> invoice <1>", page)
+
+        await ann.send(ann.form("/topics"), group="billing", now=delivery.message.id)
+
+        assert "is retried now" in ann.text
+        await (await group.next(timeout=SECONDS)).reject()
+    assert re.search(r"orders 2 \S+ billing 1", await look("/topics"))
+
+
 async def test_console_lists_per_worker_queues_under_their_worker_pool_and_not_on_the_queues_page(
     kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
