@@ -51,6 +51,8 @@ subtrees:
               - file: how-to/channels-and-socketio
                 title: Channels and Socket.IO
           - file: how-to/handle-batches
+          - file: how-to/call-customers-in-order
+            title: Webhooks in order
           - file: how-to/publish-settings-from-git
             title: Settings from git
           - file: how-to/background-tasks

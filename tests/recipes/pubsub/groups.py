@@ -55,3 +55,10 @@ async def commit_prepared(kv: Client, operations: list[Handoff]) -> None:
     await kv.txn(then=operations)
     for lease_id in {receipt.lease_id for receipt in await kv.range("topics.receipts/", prefix=True)}:
         await revoke_unannounced(kv, lease_id)
+
+
+async def revoke_retry_requests(kv: Client) -> None:
+    """Revoke the leases of an operator's requests to end delays, which would outlive the test."""
+    stored = await kv.range("topics.groups/", prefix=True)
+    for lease_id in {item.lease_id for item in stored if "/controls/retry/" in item.key}:
+        await revoke_unannounced(kv, lease_id)

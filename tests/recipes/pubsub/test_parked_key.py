@@ -313,7 +313,7 @@ def play(seed: int) -> None:
     assert history.backlog.progress(0) == ShardProgress(history.revision, (), history.revision)
     queues = history.backlog._queues
     assert queues._waiting_bytes == history.backlog._offsets.unsettled == queues.failing == 0
-    assert not (queues.keys or queues.released or queues.evicted or queues.overtaken or queues.size_limits)
+    assert not any([queues.keys, queues.released, queues.evicted, queues.overtaken, queues.size_limits])
     assert not history.backlog._suspects.marked
 
 

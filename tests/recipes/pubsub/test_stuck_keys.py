@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Literal
 
 import pytest
+import pytest_asyncio
 from pydantic import BaseModel
 
 from recipes import Client, Delivery, Message, Service, Topic
@@ -26,7 +27,7 @@ from recipes.pubsub.consumer_group.losses.lost_messages import group_progress
 from recipes.pubsub.consumer_group.resharding import reshard
 from recipes.pubsub.consumer_group.shard_state import backlog
 from recipes.pubsub.retention_state import read_state
-from tests.recipes.pubsub.groups import KEYS, causes, service
+from tests.recipes.pubsub.groups import KEYS, causes, revoke_retry_requests, service
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
@@ -94,9 +95,10 @@ class Customers:
         assert [text for text in self.handled if text.startswith("acme")] == expected
 
 
-@pytest.fixture
-def customers(kv: Client, endpoint: str, namespace: str) -> Customers:
-    return Customers(kv, endpoint, namespace)
+@pytest_asyncio.fixture
+async def customers(kv: Client, endpoint: str, namespace: str) -> AsyncIterator[Customers]:
+    yield Customers(kv, endpoint, namespace)
+    await revoke_retry_requests(kv)
 
 
 @pytest.mark.guarantee

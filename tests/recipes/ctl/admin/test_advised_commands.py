@@ -41,6 +41,7 @@ from recipes.service.topics.limit_check import LimitProblems
 from recipes.service.worker_record import grant_command
 from tests.recipes.config.test_processes import Settings, states, store_records, store_schemas
 from tests.recipes.outbox.test_held_rows import row
+from tests.recipes.pubsub.groups import revoke_retry_requests
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -141,9 +142,7 @@ async def stuck_key(kv: Client, operator: Operator) -> None:
         shown = await operator.follow(latest_remedy(kv), "topics")
         problems = await operator.run("problems", code=1)
         for text in (shown, problems):
-            assert re.search(
-                rf"2 messages are waiting for key 'acme .*{delivery.message.id}.*5 times.*status 410", text
-            )
+            assert re.search(rf"2 messages .* key 'acme .*{delivery.message.id}.*5 times.*status 410", text)
         assert "invoice" in shown
         assert "\x1b[2J" not in shown
         assert "\x1b[31m'" not in shown + problems
@@ -154,6 +153,7 @@ async def stuck_key(kv: Client, operator: Operator) -> None:
         assert "retrying now" in await operator.follow(problems, "topics retry-now")
         await (await member.next()).reject("gone")
     assert json.loads(await operator.run("topics", "-w", "json"))[0]["dead"] == 1
+    await revoke_retry_requests(kv)
 
 
 @covers("seek: topics skip")

@@ -39,6 +39,7 @@ from recipes.ctl.console.server import Console
 from recipes.ctl.inventory.services import instances
 from recipes.jobs.cron.run_report import RunReport
 from tests.recipes.ctl.console.form_client import FormClient
+from tests.recipes.pubsub.groups import revoke_retry_requests
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
@@ -295,6 +296,7 @@ async def test_topics_page_names_a_stuck_key_and_retries_it_now(kv: Client, ann:
         assert "is retried now" in ann.text
         await (await group.next(timeout=SECONDS)).reject()
     assert re.search(r"orders 2 \S+ billing 1", await look("/topics"))
+    await revoke_retry_requests(kv)
 
 
 async def test_console_lists_per_worker_queues_under_their_worker_pool_and_not_on_the_queues_page(
