@@ -140,7 +140,7 @@ async def stuck_key(kv: Client, operator: Operator) -> None:
             await delivery.nack("status 410", delay=3600 if tries == 5 else 0)
         await eventually(lambda: kv._problems.current(0))
         shown = await operator.follow(latest_remedy(kv), "topics")
-        problems = await operator.run("problems", code=1)
+        problems = await operator.run("problems")
         for text in (shown, problems):
             assert re.search(rf"2 messages .* key 'acme .*{delivery.message.id}.*5 times.*status 410", text)
         assert "invoice" in shown
