@@ -19,6 +19,7 @@ from tests.recipes.pubsub.backlogs import (
     OWNER,
     admit_all,
     commit,
+    dead_letter_all,
     message,
     messages,
     take,
@@ -367,6 +368,33 @@ def test_large_first_messages_leave_the_memory_until_they_are_due() -> None:
 
     backlog.release_due(100)
     assert list(backlog.pages_to_read().values()) == [1] * 17
+
+
+def test_large_message_of_a_timed_out_call_stays_in_memory_for_its_dead_letter() -> None:
+    large = message(1, size=MIB)
+    backlog = take_over([large, message(2)], ShardProgress(0, shards=32), tries_max=2)
+    backlog.hold_keys([take(backlog)])
+    backlog.failed(large, "timed out", due=100)
+    take(backlog)
+
+    backlog.count_timeout(large, "timed out")
+
+    assert dead_letter_all(backlog) == [large]
+
+
+def test_series_leaves_out_parked_keys_and_yields_to_their_retries() -> None:
+    backlog = take_over(messages(1100, 0))
+    fail_all(backlog, range(1))
+    backlog.read([message(1101), message(1102, 0), *messages(3, first=1103)])
+
+    assert backlog.may_lend
+    assert backlog.lend() == [message(1101), *messages(3, first=1103)]
+
+    backlog.release_due(100)
+    backlog.take_back(1)
+    backlog.done(message(1103))
+    assert not backlog.may_lend
+    assert take_all(backlog) == [message(1, 0), *messages(2, first=1104)]
 
 
 def test_reading_of_pages_pauses_while_enough_wait_for_a_slot() -> None:

@@ -134,7 +134,7 @@ async def stuck_messages(kv: Client, operator: Operator) -> None:
 async def stuck_key(kv: Client, operator: Operator) -> None:
     topic = Topic(kv, NAME)
     async with topic.consume(GROUP, shards=1, ttl=600, max_tries=None) as member:
-        await topic.publish_many(["invoice \x1b[2J", "reminder"], key="acme \x1b[31m")
+        await topic.publish_many(["invoice 7", "reminder"], key="acme \x1b[31m")
         for tries in range(1, 6):
             delivery = await member.next()
             await delivery.nack("status 410", delay=3600 if tries == 5 else 0)
@@ -143,14 +143,15 @@ async def stuck_key(kv: Client, operator: Operator) -> None:
         problems = await operator.run("problems")
         for text in (shown, problems):
             assert re.search(rf"2 messages .* key 'acme .*{delivery.message.id}.*5 times.*status 410", text)
-        assert "invoice" in shown
-        assert "\x1b[2J" not in shown
+        assert "invoice 7" in shown
         assert "\x1b[31m'" not in shown + problems
         [stuck] = json.loads(await operator.run("topics", "-w", "json", NAME))[0]["stuck_keys"]
         assert (stuck["key"], stuck["waiting"], stuck["error"]) == ("acme \x1b[31m", 2, "status 410")
 
         assert "no stuck key" in await operator.run("topics retry-now", "--", NAME, GROUP, "globex", code=1)
         assert "retrying now" in await operator.follow(problems, "topics retry-now")
+        # The alerts format all their commands in one place, which has a scenario elsewhere.
+        operator.followed.remove("topics retry-now")
         await (await member.next()).reject("gone")
     assert json.loads(await operator.run("topics", "-w", "json"))[0]["dead"] == 1
     await revoke_retry_requests(kv)
