@@ -130,7 +130,7 @@ async def stuck_messages(kv: Client, operator: Operator) -> None:
     assert "deleted" in await operator.follow(advice, "topics delete")
 
 
-@covers("failure_report: topics")
+@covers("failure_report: topics", "recipe_alerts: topics retry")
 async def stuck_key(kv: Client, operator: Operator) -> None:
     topic = Topic(kv, NAME)
     async with topic.consume(GROUP, shards=1, ttl=600, max_tries=None) as member:
@@ -148,10 +148,8 @@ async def stuck_key(kv: Client, operator: Operator) -> None:
         [stuck] = json.loads(await operator.run("topics", "-w", "json", NAME))[0]["stuck_keys"]
         assert (stuck["key"], stuck["waiting"], stuck["error"]) == ("acme \x1b[31m", 2, "status 410")
 
-        assert "no stuck key" in await operator.run("topics retry-now", "--", NAME, GROUP, "globex", code=1)
-        assert "retrying now" in await operator.follow(problems, "topics retry-now")
-        # The alerts format all their commands in one place, which has a scenario elsewhere.
-        operator.followed.remove("topics retry-now")
+        assert "no stuck key" in await operator.run("topics retry --waiting", "--", NAME, GROUP, "globex", code=1)
+        assert "retrying now" in await operator.follow(problems, "topics retry")
         await (await member.next()).reject("gone")
     assert json.loads(await operator.run("topics", "-w", "json"))[0]["dead"] == 1
     await revoke_retry_requests(kv)
