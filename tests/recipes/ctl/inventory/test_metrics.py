@@ -197,12 +197,15 @@ async def test_metrics_warn_before_retention_drops_a_consumer_groups_messages_an
     await exported.reach("group_lost_messages", 0)
 
 
+@pytest.mark.parametrize("has_lost_one", [False, True])
 async def test_backlog_without_a_declared_limit_is_reported_as_filling_its_topic(
-    kv: Client, exported: Exported, namespace: str, monkeypatch: pytest.MonkeyPatch
+    kv: Client, exported: Exported, namespace: str, monkeypatch: pytest.MonkeyPatch, has_lost_one: bool
 ) -> None:
     shrink_topics(monkeypatch)
     topic = Topic(kv, "orders")
     await create_group(topic)
+    if has_lost_one:
+        await topic.trim(through=await topic.publish("lost"))
     for number in range(CAPACITY * 3 // 4):
         await topic.publish(payload(number))
     await eventually(lambda: f"Group billing is filling up topic orders of {namespace}" in exported.concerns())
