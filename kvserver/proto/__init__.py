@@ -1,6 +1,6 @@
 """The protocol's ``.proto`` files and the modules generated from them.
 
-Regenerate with ``make proto`` (``python -m kvserver.proto.generate``). A test fails if the committed modules are stale.
+Regenerate with ``make proto``. A test fails if the committed modules are stale.
 
 Start with ``rpc.proto``.
 """

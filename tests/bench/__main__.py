@@ -19,7 +19,7 @@ from subprocess import SubprocessError
 
 import grpc
 
-from tests.bench import pages, report
+from tests.bench import report
 from tests.bench.case import SIZES, Case, Settings
 from tests.bench.cases import CLUSTER, PARTS, all_cases
 from tests.bench.load import LoadError
@@ -27,6 +27,7 @@ from tests.bench.report import Row
 from tests.bench.servers import KINDS, BenchCluster, BenchServer, use_etcd
 from tests.support.etcd import newest
 from tests.support.processes import ProcessFailedError
+from tests.tools.bench_pages import pages
 
 FAILURES = (LoadError, grpc.RpcError, ProcessFailedError, SubprocessError, OSError)
 """What ends a round or a case, and not the others. TimeoutError is an OSError."""
@@ -109,7 +110,7 @@ def _parser() -> argparse.ArgumentParser:
         parser.add_argument(f"--large-{name}", type=int, default=count, help=f"how many {name} --large has: {count:,}")
     parser.add_argument("--dir", default="/var/tmp", help="where the data directories lie; a disk, not a tmpfs")
     parser.add_argument("--etcd", metavar="PROGRAM", help="another etcd than the newest, for example /usr/bin/etcd")
-    parser.add_argument("--json", metavar="PATH", help="write all runs there, for python -m tests.bench.pages")
+    parser.add_argument("--json", metavar="PATH", help="write all runs there, for tests.tools.bench_pages")
     parser.add_argument("--write", action="store_true", help="replace the measured rows in the documentation")
     parser.add_argument("--list", action="store_true", help="list the cases with their commands")
     return parser

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import pages
 from tests.bench.cases import CLUSTER
 from tests.bench.cluster.loads import LOADS, measure
 from tests.bench.cluster.secured import SecuredBenchCluster
 from tests.bench.cluster.tables import ROUTES
 from tests.bench.servers import BenchCluster
-from tests.bench.test_pages import EVERYTHING, FACTS, run_of
+from tests.tools.bench_pages import pages
+from tests.tools.bench_pages.test_pages import EVERYTHING, FACTS, run_of
 
 pytestmark = pytest.mark.slow
 

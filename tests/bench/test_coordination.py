@@ -15,10 +15,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.bench import pages
 from tests.bench.coordination import meter, relay, servers
 from tests.bench.load import LoadError
-from tests.bench.test_pages import FACTS
+from tests.tools.bench_pages import pages
+from tests.tools.bench_pages.test_pages import FACTS
 
 pytestmark = pytest.mark.slow
 

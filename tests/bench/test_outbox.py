@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import pages
-from tests.bench.test_pages import FACTS
+from tests.tools.bench_pages import pages
+from tests.tools.bench_pages.test_pages import FACTS
 
 pytestmark = pytest.mark.slow
 

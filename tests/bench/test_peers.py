@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import pages, redis_server
+from tests.bench import redis_server
 from tests.bench.load import LoadError
 from tests.bench.peers import race
 from tests.bench.peers.entrants import AGAINST_RELEASE, ENTRANTS, KVSERVER, ROWS
 from tests.bench.peers.tables import tables
-from tests.bench.test_pages import FACTS
+from tests.tools.bench_pages import pages
+from tests.tools.bench_pages.test_pages import FACTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.release]
 

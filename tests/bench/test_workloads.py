@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import pages
 from tests.bench.load import LoadError
 from tests.bench.servers import BenchServer
-from tests.bench.test_pages import FACTS
 from tests.bench.workloads import latency, programs, rates, reads
+from tests.tools.bench_pages import pages
+from tests.tools.bench_pages.test_pages import FACTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.release]
 

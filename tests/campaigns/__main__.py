@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import NoReturn
 
 from tests.campaigns.catalog import BENCHMARKS, CAMPAIGNS
-from tests.campaigns.trust.step import Step, split_command
+from tests.tools.release_check.step import Step, split_command
 
 CHOICES = {
     "campaign": {step.name: step for step in CAMPAIGNS},

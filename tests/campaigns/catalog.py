@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.campaigns.trust.step import EVERYTHING, PRODUCT, SERVER, ByHand, Lane, Step
+from tests.tools.release_check.step import EVERYTHING, PRODUCT, SERVER, ByHand, Lane, Step
 
 _DATABASES = ("postgres", "mariadbd", "mariadb")
 _NETWORK = ("root", "unshare", "nsenter", "ip", "nft", "vde_switch", "wirefilter", "haproxy", "nginx")
@@ -15,7 +15,7 @@ _LONG_SUITES = ("history", "strace", *_DATABASES, *_NETWORK, *_BROWSER, *_OTHER_
 
 _WITH_SAMPLES = (*PRODUCT, "examples", "README.md")
 
-# The input lists below must include every file that their campaign imports. test_trust.py checks that.
+# The input lists below must include every file that their campaign imports. test_release_check.py checks that.
 _EVERY_CAMPAIGN = ("tests/__init__.py", "tests/campaigns/__init__.py", "tests/campaigns/summary.py")
 _RAFT_CHECKERS = (
     "tests/kvserver/__init__.py",
@@ -591,7 +591,7 @@ CAMPAIGNS = [
     Step(
         "trust",
         "All campaigns in the table of docs/trust.md, which this rewrites",
-        "python -m tests.campaigns.trust",
+        "python -m tests.tools.release_check",
         needs=("root", "go", *_DATABASES),
         by_hand=ByHand(hint='ONLY="chaos wagtail"', packages="-e .[servers,fuzz] wagtail"),
     ),

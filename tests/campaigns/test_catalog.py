@@ -12,8 +12,8 @@ import pytest
 
 from tests.campaigns.__main__ import CHOICES, commands, main, run
 from tests.campaigns.catalog import BENCHMARKS, CAMPAIGNS, STEPS
-from tests.campaigns.trust.step import ROOT, ByHand, Step, split_command
 from tests.support.platforms import needs_linux
+from tests.tools.release_check.step import ROOT, ByHand, Step, split_command
 
 
 @pytest.mark.parametrize(

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import IO, NamedTuple
 from urllib.request import urlopen
 
-from tests.docs.pages import CODE, ROOT
 from tests.support.embedded import end_servers, server_pid
 from tests.support.processes import free_port
 from tests.support.waiting import until
+from tests.tools.pages import CODE, ROOT
 
 
 class RunningSample(NamedTuple):

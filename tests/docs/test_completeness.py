@@ -8,9 +8,9 @@ import re
 import pytest
 
 from kvserver.errors import TROUBLESHOOTING
-from tests.docs.messages import mismatched, unexplained
-from tests.docs.pages import REFERENCE, ROOT, documented, pages
 from tests.docs.test_tutorials import DOCS
+from tests.tools.messages import mismatched, unexplained
+from tests.tools.pages import REFERENCE, ROOT, documented, pages
 
 
 @pytest.mark.parametrize("package", ["recipes", "recipes.testing"])

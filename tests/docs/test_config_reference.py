@@ -23,8 +23,8 @@ from recipes.ctl.cli import main
 from recipes.sync import Client, HotConfig
 from recipes.testing import EmbeddedNode
 from tests.docs.guides.reader import sections, text_of
-from tests.docs.pages import CODE, REFERENCE
 from tests.support.waiting import until
+from tests.tools.pages import CODE, REFERENCE
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ import pytest
 import recipes
 from recipes.sync import Service
 from recipes.testing import EmbeddedNode
-from tests.docs.pages import ROOT
 from tests.support.waiting import SECONDS_MAX
+from tests.tools.pages import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.only_warnings()]
 

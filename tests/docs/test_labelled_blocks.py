@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from docs._ext.labelled_blocks import BLOCK, to_directive
-from tests.docs.pages import ROOT, pages
+from tests.tools.pages import ROOT, pages
 
 
 def test_highlight_selects_the_lines_that_contain_one_of_its_texts() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 import recipes
 import recipes.sync
-from tests.docs.pages import REFERENCE, documented
+from tests.tools.pages import REFERENCE, documented
 
 MAIN_NAMES = re.compile(r"^## The names that most programs need$.*?(?=^#)", re.MULTILINE | re.DOTALL)
 LINKED_NAME = re.compile(r"\[`(\w+)`\]\(")

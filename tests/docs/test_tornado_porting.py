@@ -16,10 +16,10 @@ import pytest
 
 from recipes.sync import Client
 from recipes.testing import EmbeddedNode
-from tests.docs.pages import CODE, ROOT
 from tests.support.platforms import needs_fork
 from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX, until
+from tests.tools.pages import CODE, ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_fork]
 

@@ -16,8 +16,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 from recipes.sync import Lock, RWLock, Service
 from recipes.testing import EmbeddedNode
 from tests.docs.guides.reader import sections
-from tests.docs.pages import CODE, REFERENCE, ROOT
 from tests.support.waiting import SECONDS_MAX
+from tests.tools.pages import CODE, REFERENCE, ROOT
 
 # Django's settings are global, so the site runs in a process of its own.
 DJANGO_SITE = """

@@ -6,7 +6,7 @@ A page is run on a node of its own, named in the environment, its blocks one aft
 - ``console``: lines that begin with ``$`` are run by a shell, the lines below them are what it prints. Numbers, ids and
   the width of columns may differ.
 
-Code that stands in a file (:mod:`tests.docs.pages`) has tests of its own. ``sh`` blocks: :mod:`tests.docs.guides`.
+Code that stands in a file (:mod:`tests.tools.pages`) has tests of its own. ``sh`` blocks: :mod:`tests.docs.guides`.
 Blocks that are labelled with a file or a terminal: :mod:`tests.docs.walkthroughs`.
 """
 
@@ -29,12 +29,12 @@ import pytest
 
 from docs._ext.labelled_blocks import LABELLED
 from recipes.testing import EmbeddedNode
-from tests.docs.pages import CODE, ROOT, TAKEN, pages
 from tests.docs.readme_sample import running_sample
 from tests.support.embedded import end_servers
 from tests.support.library_warnings import NEW_STORE
 from tests.support.processes import refusing_port
 from tests.support.telemetry import reset_providers
+from tests.tools.pages import CODE, ROOT, TAKEN, pages
 
 pytestmark = [pytest.mark.processes, pytest.mark.only_warnings(NEW_STORE)]
 

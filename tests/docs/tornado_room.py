@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.docs.pages import CODE, ROOT
+from tests.tools.pages import CODE, ROOT
 
 HEAD = """\
 from tornado.escape import to_unicode

@@ -31,7 +31,7 @@ _PROTOBUF = [
 """gRPC, the JSON gateway and the recipes."""
 
 _NEEDS_NEW_PROTOBUF = [
-    "tests/kvserver/test_proto_generate.py",
+    "tests/tools/test_protobufs.py",
     "tests/compatibility/differential/test_clients.py",
     "tests/examples",
 ]

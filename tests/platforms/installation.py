@@ -11,10 +11,10 @@ from pathlib import Path
 
 from kvserver import __version__
 from tests.campaigns.summary import print_summary
-from tests.campaigns.trust.fingerprint import git
 from tests.docs.readme_sample import running_sample
 from tests.examples.project import copy_project
 from tests.platforms.pythons import ROOT
+from tests.tools.release_check.fingerprint import git
 
 UV = (sys.executable, "-m", "uv", "--quiet")
 

@@ -3,9 +3,6 @@
 ``--record-durations`` stores how long each file of the suite took. Only the order depends on those figures, so they
 need an update only when a long file is added.
 
-The option also stores each file's CPU time, which shows where a suite can be made cheaper. That includes the child
-processes that a test has waited for, but not detached ones, such as the server of an ``embedded:`` endpoint.
-
 Each worker also begins to collect at a different place. In a fresh checkout it then finds most modules compiled by
 the others, whereas workers in step would all compile every module.
 """
@@ -13,7 +10,6 @@ the others, whereas workers in step would all compile every module.
 from __future__ import annotations
 
 import json
-import os
 from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
@@ -21,7 +17,6 @@ from pathlib import Path
 import pytest
 
 STORED = Path(__file__).with_name("durations.json")
-STORED_CPU = Path(__file__).with_name("cpu_times.json")
 
 RECORDED_SECONDS_MIN = 3
 """Shorter files are not stored. They run last, in their usual order."""
@@ -46,58 +41,29 @@ def in_start_order(files: list[str], seconds: dict[str, int]) -> list[str]:
     return ordered
 
 
-def used_cpu_seconds() -> float:
-    """Return the CPU time of this process and of the children that it has waited for."""
-    times = os.times()
-    return times.user + times.system + times.children_user + times.children_system
-
-
-class CpuMeter:
-    """Gives each report the CPU time since the previous one, as ``cpu_seconds``. xdist forwards such attributes."""
-
-    def pytest_collection_finish(self) -> None:
-        self._used = used_cpu_seconds()
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-        report = yield
-        used_before, self._used = self._used, used_cpu_seconds()
-        report.cpu_seconds = self._used - used_before
-        return report
-
-
 class Recorder:
     """Adds up the setup, call and teardown of each file's tests."""
 
     def __init__(self, suite: str) -> None:
         self._suite = suite
         self._seconds: Counter[str] = Counter()
-        self._cpu_seconds: Counter[str] = Counter()
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._seconds[file_of(report.nodeid)] += report.duration
-        # The report of a crashed worker is created by xdist itself, and has no cpu_seconds.
-        self._cpu_seconds[file_of(report.nodeid)] += getattr(report, "cpu_seconds", 0)
 
     def pytest_sessionfinish(self) -> None:
         long_files = {file: seconds for file, seconds in self._seconds.items() if seconds >= RECORDED_SECONDS_MIN}
-        self._store(STORED, {file: round(seconds) for file, seconds in long_files.items()})
-        self._store(STORED_CPU, {file: round(seconds, 1) for file, seconds in self._cpu_seconds.items()})
-
-    def _store(self, path: Path, seconds: dict[str, float]) -> None:
-        stored = json.loads(path.read_text()) if path.exists() else {}
-        stored[self._suite] = dict(sorted(seconds.items()))
-        path.write_text(json.dumps(stored, indent=1) + "\n")
+        stored = json.loads(STORED.read_text())
+        stored[self._suite] = {file: round(seconds) for file, seconds in sorted(long_files.items())}
+        STORED.write_text(json.dumps(stored, indent=1) + "\n")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    description = f"update {STORED.name} and {STORED_CPU.name} after a whole --suite"
-    parser.addoption("--record-durations", action="store_true", help=description)
+    parser.addoption("--record-durations", action="store_true", help=f"update {STORED.name} after a whole --suite")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("record_durations") and config.getoption("suite"):
-        config.pluginmanager.register(CpuMeter())
         # A run of selected files, such as make test-as-user-short, must not replace the record of the whole suite.
         is_whole_suite = config.args_source is not pytest.Config.ArgsSource.ARGS
         if is_whole_suite and not hasattr(config, "workerinput"):

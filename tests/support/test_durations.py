@@ -1,4 +1,4 @@
-"""The order in which a suite's files start, and the record of their CPU time."""
+"""The order in which a suite's files start, and the record of their durations."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ def test_files_that_keep_a_cluster_busy_do_not_start_together():
 @pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.parametrize("workers", [0, 1])
-def test_recorded_cpu_time_includes_children_and_module_fixtures(pytester, workers):
+def test_recorded_duration_includes_module_fixtures_and_leaves_other_suites_alone(pytester, workers):
     pytester.makeconftest(
         """
         from pathlib import Path
         from tests.support import durations
 
-        durations.STORED, durations.STORED_CPU = Path("durations.json"), Path("cpu_times.json")
+        durations.STORED, durations.RECORDED_SECONDS_MIN = Path("durations.json"), 1
         """
     )
-    pytester.makefile(".json", durations="{}", cpu_times='{"slow": {"test_other.py": 7}}')
+    pytester.makefile(".json", durations='{"slow": {"test_other.py": 7}}')
     pytester.makepyfile(
         test_busy="""
             import subprocess, sys, pytest
@@ -56,6 +56,6 @@ def test_recorded_cpu_time_includes_children_and_module_fixtures(pytester, worke
     pytester.runpytest_subprocess(*options, f"-n{workers}").assert_outcomes(passed=2)
     # A run of selected files must not change the recorded times.
     pytester.runpytest_subprocess(*options, "test_idle.py").assert_outcomes(passed=1)
-    stored = json.loads((pytester.path / "cpu_times.json").read_text())
-    assert stored["main"]["test_idle.py"] < 1 <= stored["main"]["test_busy.py"]
+    stored = json.loads((pytester.path / "durations.json").read_text())
+    assert stored["main"]["test_busy.py"] >= 1
     assert stored["slow"] == {"test_other.py": 7}

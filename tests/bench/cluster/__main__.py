@@ -18,7 +18,7 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 
-from tests.bench import pages, report
+from tests.bench import report
 from tests.bench.cluster.loads import LOADS, measure
 from tests.bench.cluster.secured import SecuredBenchCluster
 from tests.bench.cluster.tables import ROUTES, SECURED_MEMBERS, Figures, server_name, tables
@@ -26,6 +26,7 @@ from tests.bench.load import LoadError, with_busy_cores
 from tests.bench.peers.options import parse_options
 from tests.bench.servers import KINDS, BenchCluster, use_etcd
 from tests.support.etcd import newest
+from tests.tools.bench_pages import pages
 
 TURNS = 5
 """How often the servers alternate in each load of a round. The speed of a virtual machine drifts within seconds."""

@@ -14,13 +14,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from tests.bench import pages, report
+from tests.bench import report
 from tests.bench.coordination import servers
 from tests.bench.coordination.meter import measure
 from tests.bench.coordination.relay import RelayProcess, probe
 from tests.bench.coordination.tables import cores, tables
 from tests.bench.peers.options import parse_options
 from tests.support.processes import ServerProcess
+from tests.tools.bench_pages import pages
 
 if TYPE_CHECKING:
     from tests.bench.coordination.rows import Row

@@ -13,13 +13,14 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from tests.bench import pages, redis_server, report
+from tests.bench import redis_server, report
 from tests.bench.coordination import servers
 from tests.bench.outbox import measurements
 from tests.bench.outbox.entrants import DEFAULT_PEER, ENTRANTS, RELAYS
 from tests.bench.outbox.tables import TABLES, tables
 from tests.bench.peers.options import parse_options
 from tests.support.databases import PostgreSQL
+from tests.tools.bench_pages import pages
 
 LIBRARIES = ("SQLAlchemy", "psycopg", "asyncpg", "faststream-outbox")
 

@@ -11,12 +11,13 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.bench import pages, redis_server, report
+from tests.bench import redis_server, report
 from tests.bench.__main__ import FAILURES
 from tests.bench.peers.entrants import ENTRANTS
 from tests.bench.peers.options import parse_options
 from tests.bench.peers.race import Result, Track
 from tests.bench.peers.tables import cores, tables
+from tests.tools.bench_pages import pages
 
 LIBRARIES = ("redis", "hiredis", "dramatiq", "celery", "huey")
 

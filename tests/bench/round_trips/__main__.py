@@ -15,12 +15,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvserver import __version__
-from tests.bench import pages
 from tests.bench.fleet.processes import environment_for
 from tests.bench.round_trips.proxy import DelayProxy
 from tests.bench.round_trips.tables import tables
 from tests.compatibility.released.checkout import LATEST, LATEST_VERSION, checkout, server
 from tests.support.clusters import OURS, ClusterProcesses
+from tests.tools.bench_pages import pages
 
 SCENARIO = Path(__file__).with_name("scenario.py")
 

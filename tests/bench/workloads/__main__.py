@@ -60,7 +60,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--only", nargs="+", metavar="WORDS", help="rows whose name has one of these")
     parser.add_argument("--on", nargs="+", choices=names, help="columns; the leader gets the load")
     parser.add_argument("--dir", type=Path, default="/var/tmp", help="the data directory; a disk, not a tmpfs")
-    parser.add_argument("--json", type=Path, metavar="PATH", help="write all runs, for python -m tests.bench.pages")
+    parser.add_argument("--json", type=Path, metavar="PATH", help="write all runs, for tests.tools.bench_pages")
     return parser
 
 

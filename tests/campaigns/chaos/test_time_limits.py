@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.docs.pages import ROOT
 from tests.support.waiting import SECONDS_MAX
+from tests.tools.pages import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 

@@ -10,8 +10,8 @@ import pytest
 from tests.campaigns.frameworks import outage, servers
 from tests.campaigns.frameworks.harness import running_harness
 from tests.docs.guides.reader import sections
-from tests.docs.pages import REFERENCE
 from tests.support.platforms import needs_signals
+from tests.tools.pages import REFERENCE
 
 for package in ("fastapi", "flask", "gunicorn", "uvicorn"):
     pytest.importorskip(package)

@@ -26,8 +26,8 @@ from tests.campaigns.mutation.outcomes import Outcome, StoredOutcomes
 from tests.campaigns.mutation.trial import find_killer, repeatable_failure
 from tests.campaigns.mutation.workspace import Workspace, exclusive
 from tests.campaigns.summary import print_summary
-from tests.campaigns.trust.fingerprint import fingerprint, git
 from tests.compatibility.released.checkout import LATEST
+from tests.tools.release_check.fingerprint import fingerprint, git
 
 SCORE_MIN = 0.9
 

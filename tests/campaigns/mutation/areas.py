@@ -17,7 +17,7 @@ _OMITTED = (
     "ctl/process/*.py",
 )
 
-_UNUSED_TESTS = {"bench", "campaigns", "compatibility", "docs", "examples", "platforms", "support"}
+_UNUSED_TESTS = {"bench", "campaigns", "compatibility", "docs", "examples", "platforms", "support", "tools"}
 """These test the tools and the manual, or need programs other than this checkout's."""
 
 TEST_PATHS = sorted(

@@ -8,7 +8,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from tests.campaigns.mutation.areas import PACKAGES, product_modules
-from tests.campaigns.trust.fingerprint import git
+from tests.tools.release_check.fingerprint import git
 
 _HUNK = re.compile(r"@@ -\S+ \+(?P<start>\d+)(,(?P<count>\d+))? @@")
 

@@ -20,7 +20,7 @@ from types import CodeType
 
 from tests.campaigns.mutation import probe_map
 from tests.campaigns.mutation.areas import product_modules
-from tests.campaigns.trust.syntax import BLOCKS, is_docstring, remove_docstrings
+from tests.tools.release_check.syntax import BLOCKS, is_docstring, remove_docstrings
 
 MAP_MODULE = "_probe_map"
 """The name under which a workspace has its copy of ``probe_map``."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.campaigns.mutation import line_index, outcomes
 from tests.campaigns.mutation.areas import ROOT
 from tests.campaigns.mutation.workspace import Workspace
-from tests.campaigns.trust.fingerprint import git
+from tests.tools.release_check.fingerprint import git
 
 GATE = "recipes/gate.py"
 
@@ -71,10 +71,10 @@ def sample_workspace(tmp_path, monkeypatch) -> Workspace:
     """Return a workspace with a product of one module, its tests, and the campaign's plugins."""
     checkout = tmp_path / "checkout"
     plugins = ["__init__", "support/suites", "campaigns/mutation/recorder", "campaigns/mutation/selector"]
-    plugins.append("campaigns/changed_tests/plugin")
+    plugins.append("tools/changed_tests/plugin")
     write(checkout, {f"tests/{name}.py": (ROOT / f"tests/{name}.py").read_text() for name in plugins})
     supervisor = "import os, sys; os.execv(sys.argv[1], sys.argv[1:])"
-    write(checkout, {"tests/campaigns/trust/supervisor.py": supervisor, "pyproject.toml": ""})
+    write(checkout, {"tests/tools/release_check/supervisor.py": supervisor, "pyproject.toml": ""})
     write(checkout, {"tests/conftest.py": 'pytest_plugins = ["tests.support.suites"]'})
     write(checkout, {"recipes/__init__.py": "", GATE: GATE_SOURCE, **GATE_TESTS})
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")

@@ -24,8 +24,8 @@ from tests.campaigns.mutation.outcomes import Outcome, StoredOutcomes
 from tests.campaigns.mutation.probes import Probes
 from tests.campaigns.mutation.sample_checkout import GATE, GATE_SOURCE, GATE_TESTS, commit, sample_workspace, write
 from tests.campaigns.mutation.workspace import Workspace
-from tests.campaigns.trust.fingerprint import git
 from tests.support.platforms import needs_linux
+from tests.tools.release_check.fingerprint import git
 
 pytestmark = pytest.mark.slow
 

@@ -100,7 +100,7 @@ def run_pytest(
     Raises:
         subprocess.TimeoutExpired: It had to be killed.
     """
-    supervisor = [sys.executable, "-m", "tests.campaigns.trust.supervisor"]
+    supervisor = [sys.executable, "-m", "tests.tools.release_check.supervisor"]
     command = [*supervisor, sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
     # Leaving this block closes the supervisor's standard input, which makes it kill all of its child processes.
     with subprocess.Popen(

@@ -18,10 +18,10 @@ from recipes.sync import Queue
 from tests.campaigns.restore import application
 from tests.campaigns.restore.application import DATABASE_FILE, WORKER_VARIABLE, WORKERS
 from tests.campaigns.restore.history import Fact, missing_effects, violations
-from tests.campaigns.trust.step import ROOT
 from tests.kvserver.cluster.machines import kvserver
 from tests.kvserver.cluster.secured import SecuredCluster
 from tests.support.waiting import until
+from tests.tools.release_check.step import ROOT
 
 RESUME_SECONDS = 90.0
 """How long the workers get to resume. They need about their ttl of 10 seconds, unless the machine is busy."""

@@ -21,9 +21,9 @@ from functools import cache
 from pathlib import Path
 
 from tests import CACHE
-from tests.docs.pages import ROOT
 from tests.support.etcd import newest
 from tests.support.namespaces import NAMESPACES, boot, inside
+from tests.tools.pages import ROOT
 
 SECONDS_MAX = 300
 CHECKOUT = "/path/to/checkout"

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.docs.guides.machines import WORKSTATION, Machine, Site
-from tests.docs.pages import CODE, ROOT, TAKEN, anchor
+from tests.tools.pages import CODE, ROOT, TAKEN, anchor
 
 DOCS = ROOT / "docs"
 SHELLS = ("sh", "shell", "bash", "console")

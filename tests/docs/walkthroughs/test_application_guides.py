@@ -8,9 +8,9 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-from tests.docs.pages import CODE, ROOT
 from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough, follow, with_free_ports
 from tests.examples.project import copy_project
+from tests.tools.pages import CODE, ROOT
 
 pytestmark = MARKS
 

@@ -13,11 +13,11 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 
 from docs._ext.labelled_blocks import LABELLED
-from tests.docs.pages import ROOT
 from tests.docs.walkthroughs.walkthrough import MARKS, follow, with_free_ports
 from tests.kvserver.cluster.secured import SecuredCluster
 from tests.support.databases import PostgreSQL
 from tests.support.waiting import SECONDS_MAX, until
+from tests.tools.pages import ROOT
 
 pytestmark = MARKS
 

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 from docs._ext.labelled_blocks import LABELLED
-from tests.docs.pages import ROOT
 from tests.docs.walkthroughs.walkthrough import MARKS, follow
+from tests.tools.pages import ROOT
 
 pytestmark = MARKS
 

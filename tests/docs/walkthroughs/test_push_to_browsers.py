@@ -8,10 +8,10 @@ from pathlib import Path
 
 import httpx
 
-from tests.docs.pages import CODE, ROOT
 from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough, with_free_ports
 from tests.recipes.ctl.console.browser import start
 from tests.support.waiting import until
+from tests.tools.pages import CODE, ROOT
 
 pytestmark = MARKS
 

@@ -10,8 +10,8 @@ import pytest
 
 from docs._ext.labelled_blocks import LABELLED
 from recipes.testing import EmbeddedNode
-from tests.docs.pages import REFERENCE, documented
 from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough
+from tests.tools.pages import REFERENCE, documented
 
 pytestmark = MARKS
 

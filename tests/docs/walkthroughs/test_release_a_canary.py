@@ -14,10 +14,10 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.docs.pages import ROOT
 from tests.docs.walkthroughs.walkthrough import BLOCK, MARKS, Walkthrough, follow, with_free_ports
 from tests.kvserver.cluster.secured import SecuredCluster
 from tests.support.waiting import until
+from tests.tools.pages import ROOT
 
 pytestmark = MARKS
 

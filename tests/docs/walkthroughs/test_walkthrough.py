@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from docs._ext.labelled_blocks import LABELLED
-from tests.docs.pages import CODE, ROOT
 from tests.docs.walkthroughs.walkthrough import Walkthrough, needs_linux
+from tests.tools.pages import CODE, ROOT
 
 TUTORIALS = [ROOT / "docs/getting-started.md", *sorted(ROOT.glob("docs/tutorials/*.md"))]
 

@@ -26,12 +26,12 @@ from pathlib import Path
 import pytest
 
 from docs._ext.labelled_blocks import LABELLED
-from tests.docs.pages import ROOT
 from tests.docs.walkthroughs.terminal import Terminal
 from tests.support.embedded import end_servers
 from tests.support.library_warnings import NEW_STORE, recording_variables
 from tests.support.processes import free_port
 from tests.support.waiting import until
+from tests.tools.pages import ROOT
 
 BLOCK = re.compile(
     r"(?P<eventually><!-- eventually -->\n)?(?:<!-- varies: (?P<varies>[^\n]*) -->\n)?"

@@ -21,12 +21,12 @@ from recipes.config.internals import reader_record as start_reader_record
 from recipes.config.internals import readers_of, service_config
 from recipes.testing import FaultProxy
 from tests.docs.guides.reader import sections
-from tests.docs.pages import REFERENCE
 from tests.recipes.config.commands import config
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import Pool
 from tests.recipes.ctl.admin.test_admin import Kvctl
 from tests.support.waiting import SECONDS_MAX, eventually
+from tests.tools.pages import REFERENCE
 
 __all__ = ["config"]
 

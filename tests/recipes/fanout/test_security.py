@@ -8,12 +8,12 @@ from collections.abc import Iterator
 import pytest
 
 from recipes import ClientError
-from tests.docs.pages import ROOT
 from tests.recipes.ctl.inventory.test_commands import kvctl
 from tests.recipes.fanout.sites import Group, Named, Peer, Room, Site
 from tests.support.certificates import TestAuthority
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess
+from tests.tools.pages import ROOT
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow, pytest.mark.parametrize("kind", [Group, Named, Room])]
 

@@ -14,9 +14,9 @@ from kvserver.errors import Code
 from recipes import errors, sync
 from recipes.errors import http_status
 from recipes.integrations.tornado import ServiceHandler
-from tests.docs.pages import REFERENCE
 from tests.recipes.integrations.backends import LIBRARIES, calling
 from tests.recipes.integrations.tornado_server import serving
+from tests.tools.pages import REFERENCE
 
 SECRET = "locks/customers/ada"
 

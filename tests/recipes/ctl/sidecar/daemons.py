@@ -16,8 +16,8 @@ import dns.message
 import dns.query
 import pytest
 
-from tests.docs.pages import ROOT
 from tests.support.waiting import until
+from tests.tools.pages import ROOT
 
 SECONDS = 60
 TEMPLATES = ROOT / "examples/templates"

@@ -1,4 +1,4 @@
-"""``python -m tests.bench.pages RUN.json ...``: write the figures of runs into ``RESULTS.md`` and the manual.
+"""Writes the figures of runs into the pages: ``python -m tests.tools.bench_pages.pages RUN.json ...``.
 
 A run is the file that a benchmark writes with ``--json``. Pass the runs of ``python -m tests.bench`` for one and for
 three members together, because they share a table. Each table replaces the text between ``<!-- bench NAME -->`` and
@@ -23,21 +23,21 @@ from tests.bench.case import BUSY_CORES
 from tests.bench.cases import ENCRYPTED, SIX
 from tests.bench.cluster import tables as cluster
 from tests.bench.coordination import tables as coordination
-from tests.bench.drawing import draw
 from tests.bench.figures import geometric_mean
 from tests.bench.fixed import PERCENTILES
 from tests.bench.markdown import Line, machine, number, table
 from tests.bench.outbox import tables as outbox
 from tests.bench.peers import tables as peers
-from tests.bench.publishing import excerpt, merge_figures, merge_machines
 from tests.bench.round_trips import tables as round_trips
 from tests.bench.servers import TLS, TLS_ALONE
-from tests.bench.summaries import summaries
 from tests.bench.workloads import tables as workloads
-from tests.docs.pages import ROOT
+from tests.tools.bench_pages.drawing import draw
+from tests.tools.bench_pages.publishing import excerpt, merge_figures, merge_machines
+from tests.tools.bench_pages.summaries import summaries
+from tests.tools.pages import ROOT
 
 OURS, THEIRS = "kvserver", "etcd"
-RESULTS = Path(__file__).with_name("RESULTS.md")
+RESULTS = ROOT / "tests/bench/RESULTS.md"
 PICTURE = RESULTS.with_name("speed.svg")
 PLACE = re.compile(r"(<!-- bench ([a-z-]+) -->\n)(.*?)(<!-- end -->)", re.DOTALL)
 
@@ -319,7 +319,7 @@ def write(runs: Runs) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Write or print the tables."""
-    parser = argparse.ArgumentParser(prog="python -m tests.bench.pages", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.bench_pages.pages", description=__doc__)
     parser.add_argument("runs", nargs="*", type=Path, metavar="RUN.json", help="what --json of tests.bench wrote")
     parser.add_argument("--print", action="store_true", help="write nothing; also shows the tables that no page has")
     options = parser.parse_args(arguments)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 
 from tests.campaigns.mutation.probes import Function, functions, probes_of
-from tests.campaigns.trust.syntax import BLOCKS, remove_docstrings
+from tests.tools.release_check.syntax import BLOCKS, remove_docstrings
 
 
 @dataclass

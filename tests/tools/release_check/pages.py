@@ -8,8 +8,8 @@ from statistics import mode
 from typing import NamedTuple
 
 from tests.campaigns.catalog import EVIDENCE, PLATFORMS
-from tests.campaigns.trust.results import Results
-from tests.campaigns.trust.step import ROOT, Step
+from tests.tools.release_check.results import Results
+from tests.tools.release_check.step import ROOT, Step
 
 _PLACE = re.compile(r"(?<=<!-- check results -->\n).*?(?=<!-- end -->)", re.DOTALL)
 

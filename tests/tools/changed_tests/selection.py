@@ -7,12 +7,12 @@ from functools import cache
 from itertools import compress
 from pathlib import Path, PurePosixPath
 
-from tests.campaigns.changed_tests.differences import Differences
 from tests.campaigns.mutation.areas import PACKAGES, product_modules
 from tests.campaigns.mutation.changes import changed_files
 from tests.campaigns.mutation.line_index import distance, marks_of, outdated_marks, read_layout, read_record
 from tests.campaigns.mutation.probes import Probes
-from tests.campaigns.trust.fingerprint import git
+from tests.tools.changed_tests.differences import Differences
+from tests.tools.release_check.fingerprint import git
 
 
 @dataclass

@@ -9,13 +9,13 @@ import pytest
 pytest.importorskip("cosmic_ray")
 pytest.importorskip("fcntl")
 
-from tests.campaigns.changed_tests.__main__ import print_selection, run
-from tests.campaigns.changed_tests.differences import Differences
-from tests.campaigns.changed_tests.selection import select
 from tests.campaigns.mutation import line_index
 from tests.campaigns.mutation.probes import functions, probes_of
 from tests.campaigns.mutation.sample_checkout import GATE, GATE_SOURCE, GATE_TESTS, commit, sample_workspace, write
-from tests.campaigns.trust.syntax import remove_docstrings
+from tests.tools.changed_tests.__main__ import print_selection, run
+from tests.tools.changed_tests.differences import Differences
+from tests.tools.changed_tests.selection import select
+from tests.tools.release_check.syntax import remove_docstrings
 
 pytestmark = pytest.mark.slow
 

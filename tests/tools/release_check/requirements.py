@@ -7,9 +7,9 @@ import shutil
 from collections.abc import Callable, Iterable
 
 from tests.bench.coordination.servers import ZOOKEEPER_JAR
-from tests.campaigns.trust.fingerprint import git
-from tests.campaigns.trust.step import PRODUCT, ROOT, Step
 from tests.support.databases import PostgreSQL
+from tests.tools.release_check.fingerprint import git
+from tests.tools.release_check.step import PRODUCT, ROOT, Step
 
 _CONDITIONS: dict[str, tuple[str, Callable[[], bool]]] = {
     "root": ("the rights of root", lambda: os.geteuid() == 0),

@@ -11,11 +11,11 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.campaigns.changed_tests.selection import Selection, select
 from tests.campaigns.mutation import line_index
 from tests.campaigns.mutation.areas import ROOT, TEST_PATHS
 from tests.campaigns.mutation.changes import merge_base
 from tests.campaigns.mutation.workspace import Workspace, exclusive, run_pytest
+from tests.tools.changed_tests.selection import Selection, select
 
 WORKERS_MAX = 4
 """The maximum number of pytest workers, which is the same as in ``make test``."""
@@ -44,7 +44,7 @@ def run(root: Path, selection: Selection) -> int:
     with TemporaryDirectory() as directory:
         chosen = Path(directory, "chosen.json")
         chosen.write_text(json.dumps(dict(ChainMap(*selection.tests.values()))))
-        options = ["-x", "--suite=main", "-p", "tests.campaigns.changed_tests.plugin", f"--chosen={chosen}"]
+        options = ["-x", "--suite=main", "-p", "tests.tools.changed_tests.plugin", f"--chosen={chosen}"]
         for distance in sorted(set(selection.distances.values())):
             files = [file for file in selection.tests if selection.distances[file] == distance]
             workers = min(len(files), WORKERS_MAX)
@@ -57,7 +57,7 @@ def run(root: Path, selection: Selection) -> int:
 
 def main() -> int:
     """Return the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.changed_tests", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.changed_tests", description=__doc__)
     parser.add_argument("--since", metavar="COMMIT", default="HEAD", help="compare with this (default: %(default)s)")
     parser.add_argument("--refresh", action="store_true", help="first record the test files whose records are stale")
     options = parser.parse_args()

@@ -23,7 +23,7 @@ from datetime import timedelta
 from itertools import groupby
 from pathlib import Path
 
-from tests.docs import messages
+from tests.tools import messages
 
 ROOT = Path(__file__).resolve().parents[2]
 REFERENCE = ROOT / "docs" / "reference"

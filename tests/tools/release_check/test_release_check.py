@@ -15,13 +15,13 @@ import pytest
 from kvserver import __version__
 from tests.campaigns.__main__ import CHOICES
 from tests.campaigns.catalog import BENCHMARKS, CAMPAIGNS, STEPS
-from tests.campaigns.trust.__main__ import check_release, run
-from tests.campaigns.trust.fingerprint import RESULTS_FILE, fingerprint, git
-from tests.campaigns.trust.pages import TABLES, Table, render
-from tests.campaigns.trust.results import Attempt, Results
-from tests.campaigns.trust.runner import LOGS
-from tests.campaigns.trust.step import EVERYTHING, ROOT, Lane, Step, split_command
 from tests.support.platforms import needs_linux
+from tests.tools.release_check.__main__ import check_release, run
+from tests.tools.release_check.fingerprint import RESULTS_FILE, fingerprint, git
+from tests.tools.release_check.pages import TABLES, Table, render
+from tests.tools.release_check.results import Attempt, Results
+from tests.tools.release_check.runner import LOGS
+from tests.tools.release_check.step import EVERYTHING, ROOT, Lane, Step, split_command
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_linux("the campaigns")]
 
@@ -180,7 +180,7 @@ def test_a_changed_command_inherits_no_result(root: Path) -> None:
 def test_a_killed_campaign_leaves_no_daemon(ending: str) -> None:
     start_daemon = "print(subprocess.Popen(['sleep', '600'], start_new_session=True).pid, flush=True)"
     code = f"import os, signal, subprocess; {start_daemon}; {ending}"
-    command = [sys.executable, "-m", "tests.campaigns.trust.supervisor", sys.executable, "-c", code]
+    command = [sys.executable, "-m", "tests.tools.release_check.supervisor", sys.executable, "-c", code]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as supervisor:
         assert supervisor.stdout is not None
         daemon = int(supervisor.stdout.readline())

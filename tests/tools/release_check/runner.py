@@ -12,10 +12,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvserver import __version__
-from tests.campaigns.trust.fingerprint import fingerprint, git
-from tests.campaigns.trust.results import Attempt
-from tests.campaigns.trust.step import Lane, Step, split_command
-from tests.campaigns.trust.verdict import judge
+from tests.tools.release_check.fingerprint import fingerprint, git
+from tests.tools.release_check.results import Attempt
+from tests.tools.release_check.step import Lane, Step, split_command
+from tests.tools.release_check.verdict import judge
 
 LOGS = "build/trust"
 
@@ -45,7 +45,7 @@ def _environment() -> dict[str, str]:
 
 
 async def _execute(root: Path, step: Step, log: Path) -> int:
-    supervisor = [sys.executable, "-m", "tests.campaigns.trust.supervisor"]
+    supervisor = [sys.executable, "-m", "tests.tools.release_check.supervisor"]
     priority = ["nice", "-n", "19"] if step.lane is Lane.SIMULATED else []
     with log.open("ab") as output:
         # The supervisor gets its own process group, so that Ctrl-C does not interrupt its cleanup.

@@ -6,7 +6,7 @@ import ast
 import re
 import textwrap
 
-from tests.codegen.sources import Function
+from tests.tools.proxies.sources import Function
 
 _BLOCKING: list[tuple[str, str]] = [
     (r" An ``async def`` listener runs as a task\.", ""),

@@ -13,9 +13,9 @@ import re
 import subprocess
 from pathlib import Path
 
-from tests.campaigns.trust.syntax import executable_form
+from tests.tools.release_check.syntax import executable_form
 
-RESULTS_FILE = "tests/campaigns/trust/results.json"
+RESULTS_FILE = "tests/tools/release_check/results.json"
 
 _MEASURED = re.compile(rb"^<!-- (bench [a-z-]+|\w+ results) -->$.*?^<!-- end -->$", re.DOTALL | re.MULTILINE)
 

@@ -1,4 +1,4 @@
-"""``python -m tests.docs.sizing``: measure what a member needs, and write it into ``docs/sizing.md``.
+"""``python -m tests.tools.sizing``: measure what a member needs, and write it into ``docs/sizing.md``.
 
 It reads memory, disk and processor time from Linux, so other work on the machine matters little.
 """
@@ -18,8 +18,8 @@ from pathlib import Path
 from kvserver import __version__
 from recipes import Client, Put, Session
 from tests.bench.report import cpu_model
-from tests.docs.pages import ROOT
 from tests.support.processes import NodeProcess
+from tests.tools.pages import ROOT
 
 PAGE = ROOT / "docs/sizing.md"
 CLIENTS = 1000

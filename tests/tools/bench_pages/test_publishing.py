@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.bench import pages, summaries
 from tests.bench.cases import CLUSTER, SIX
-from tests.bench.test_pages import FACTS, run_of
 from tests.bench.workloads.rates import QUEUE_1
+from tests.tools.bench_pages import pages, summaries
+from tests.tools.bench_pages.test_pages import FACTS, run_of
 
 pytestmark = pytest.mark.slow
 
@@ -63,7 +63,7 @@ def test_the_manual_omits_a_row_until_it_is_measured() -> None:
 def test_the_readme_and_the_manual_quote_the_recorded_results() -> None:
     places = {name: text.strip() for name, text in pages.present_places().items()}
     expected = summaries.summaries(places)
-    assert {name: places[name] for name in expected} == expected, "python -m tests.bench.pages"
+    assert {name: places[name] for name in expected} == expected, "python -m tests.tools.bench_pages.pages"
     assert all(f"| {quote.label} |" in places["headlines"] for quote in summaries.HEADLINES)
 
 

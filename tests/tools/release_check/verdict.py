@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from tests.campaigns.summary import find_summary
-from tests.campaigns.trust.step import Step
+from tests.tools.release_check.step import Step
 
 EXPECTED_SKIPS = (
     # Another command runs these tests.

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import drawing, pages, report
+from tests.bench import report
 from tests.bench.case import SIZES, Case, Settings
 from tests.bench.cases import CLUSTER, PARTS, all_cases
-from tests.bench.pages import Run, Runs
+from tests.tools.bench_pages import drawing, pages
+from tests.tools.bench_pages.pages import Run, Runs
 
 pytestmark = pytest.mark.slow
 

@@ -1,4 +1,4 @@
-"""Generates the blocking proxies. Run ``python -m tests.codegen`` after changing a public signature or docstring.
+"""Generates the blocking proxies. Run ``python -m tests.tools.proxies`` after changing a public signature or docstring.
 
 It parses the source instead of inspecting live objects, since the proxies exist to carry annotations and docstrings.
 Each public class with an asynchronous API gets a class with the same name and parameters at the same path under
@@ -32,9 +32,9 @@ import tempfile
 from pathlib import Path
 
 import recipes
-from tests.codegen.proxies import GENERATED, ModuleWriter
-from tests.codegen.service_docstrings import with_docstrings
-from tests.codegen.sources import ROOT, Name, definition, needs_proxy, offered, twin_module
+from tests.tools.proxies.proxies import GENERATED, ModuleWriter
+from tests.tools.proxies.service_docstrings import with_docstrings
+from tests.tools.proxies.sources import ROOT, Name, definition, needs_proxy, offered, twin_module
 
 TARGET = ROOT / "recipes" / "sync"
 

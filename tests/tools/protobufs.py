@@ -1,6 +1,6 @@
-"""Generates the ``*_pb2`` modules and their stubs from the ``.proto`` files in this package.
+"""Generates the ``*_pb2`` modules and their stubs from the ``.proto`` files in ``kvserver/proto``.
 
-Run ``python -m kvserver.proto.generate``. Requires the ``dev`` extra (grpcio-tools, mypy-protobuf).
+Run ``make proto``. Requires the ``dev`` extra (grpcio-tools, mypy-protobuf).
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent.parent
+ROOT = Path(__file__).resolve().parents[2]
+PROTO = ROOT / "kvserver/proto"
 DEFAULT_POOL_IMPORT = "from google.protobuf import descriptor_pool as _descriptor_pool"
 OWN_POOL_IMPORT = "from kvserver.proto import pool as _descriptor_pool"
 VERSION_CHECK = re.compile(
@@ -29,7 +29,7 @@ def generate(target: Path) -> list[Path]:
     Raises:
         RuntimeError: protoc failed, or its output has an unexpected format.
     """
-    sources = sorted(path.relative_to(ROOT).as_posix() for path in HERE.glob("*.proto"))
+    sources = sorted(path.relative_to(ROOT).as_posix() for path in PROTO.glob("*.proto"))
     command = [
         sys.executable,
         "-m",
@@ -58,7 +58,7 @@ def main() -> None:
     """Regenerate in place."""
     with tempfile.TemporaryDirectory() as directory:
         for path in generate(Path(directory)):
-            (HERE / path.name).write_text(path.read_text())
+            (PROTO / path.name).write_text(path.read_text())
             print(f"wrote kvserver/proto/{path.name}")
 
 

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.campaigns.catalog import EVIDENCE, STEPS
-from tests.campaigns.trust.pages import TABLES, Table, write_table
-from tests.campaigns.trust.requirements import missing
-from tests.campaigns.trust.results import Attempt, Results
-from tests.campaigns.trust.runner import LOGS, run_steps
-from tests.campaigns.trust.step import ROOT, Step
+from tests.tools.release_check.pages import TABLES, Table, write_table
+from tests.tools.release_check.requirements import missing
+from tests.tools.release_check.results import Attempt, Results
+from tests.tools.release_check.runner import LOGS, run_steps
+from tests.tools.release_check.step import ROOT, Step
 
 
 def run(root: Path, steps: list[Step], tables: Sequence[Table]) -> None:
@@ -64,7 +64,7 @@ def check_release(root: Path, steps: list[Step], chosen: list[Step], tables: Seq
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m tests.campaigns.trust",
+        prog="python -m tests.tools.release_check",
         description=__doc__,
         epilog="steps:\n" + "\n".join(f"  {step.name}: {step.command}" for step in STEPS),
         formatter_class=argparse.RawDescriptionHelpFormatter,

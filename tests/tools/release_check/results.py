@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass
 from functools import cache, partial
 from pathlib import Path
 
-from tests.campaigns.trust.fingerprint import RESULTS_FILE, fingerprint
-from tests.campaigns.trust.step import Step
+from tests.tools.release_check.fingerprint import RESULTS_FILE, fingerprint
+from tests.tools.release_check.step import Step
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,8 @@ from __future__ import annotations
 import ast
 import re
 
-from tests.codegen.sources import ROOT, Function
-from tests.codegen.wording import docstring_literal
+from tests.tools.proxies.sources import ROOT, Function
+from tests.tools.proxies.wording import docstring_literal
 
 _BLOCKING = [
     (r"\basync with svc\b", "with svc"),

@@ -1,1 +1,0 @@
-"""The generator of the blocking proxies; run ``python -m tests.codegen``."""

@@ -1,0 +1,1 @@
+"""The generator of the blocking proxies; run ``python -m tests.tools.proxies``."""
