@@ -31,14 +31,12 @@ from tests.bench.peers import tables as peers
 from tests.bench.round_trips import tables as round_trips
 from tests.bench.servers import TLS, TLS_ALONE
 from tests.bench.workloads import tables as workloads
-from tests.tools.bench_pages.drawing import draw
 from tests.tools.bench_pages.publishing import excerpt, merge_figures, merge_machines
 from tests.tools.bench_pages.summaries import summaries
 from tests.tools.pages import ROOT
 
 OURS, THEIRS = "kvserver", "etcd"
 RESULTS = ROOT / "tests/bench/RESULTS.md"
-PICTURE = RESULTS.with_name("speed.svg")
 PLACE = re.compile(r"(<!-- bench ([a-z-]+) -->\n)(.*?)(<!-- end -->)", re.DOTALL)
 
 MEAN = "geometric mean of these six"
@@ -195,7 +193,7 @@ def longest(runs: Runs) -> str:
 
 
 def fixed(runs: Runs) -> str:
-    """Return the latencies under a fixed load, below their picture."""
+    """Return the latencies under a fixed load."""
     lines = []
     for case in runs.cases("fixed"):
         call = case.split()[0]
@@ -204,20 +202,7 @@ def fixed(runs: Runs) -> str:
             number(runs.median(f"{case}: {each}", server), 2) for each in PERCENTILES for server in (OURS, THEIRS)
         ]
         lines.append([f"{call}, {rate} ops/s", *figures])
-    figures = table(["latency (ms)", *_both(*PERCENTILES)], lines)
-    return f"![Latencies at half of etcd's highest rate]({PICTURE.name})\n\n{figures}"
-
-
-def picture(runs: Runs) -> str:
-    """Return the picture of the latencies under a fixed load."""
-    panels = {}
-    for case in runs.cases("fixed"):
-        rate = number(runs.median(f"{case}: calls", OURS))
-        panels[f"{case.split()[0]}, {rate} ops/s"] = {
-            each: {server: runs.median(f"{case}: {each}", server) or 0.0 for server in (OURS, THEIRS)}
-            for each in PERCENTILES
-        }
-    return draw("Latency at half of etcd's highest rate", panels)
+    return table(["latency (ms)", *_both(*PERCENTILES)], lines)
 
 
 def size(runs: Runs) -> str:
@@ -305,16 +290,13 @@ def present_places() -> dict[str, str]:
 
 
 def write(runs: Runs) -> None:
-    """Write the figures of the runs into the pages and the picture."""
+    """Write the figures of the runs into the pages."""
     found = updated(present_places(), runs)
     for page in pages():
         old = page.read_text()
         if (new := with_figures(old, found)) != old:
             page.write_text(new)
             print(f"wrote {page}")
-    if "fixed" in found:
-        PICTURE.write_text(picture(runs))
-        print(f"drew {PICTURE}")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -50,6 +50,9 @@ def merge_figures(old: str, new: str) -> str:
     """
     merged = _by_label(old)
     for label, line in _by_label(new).items():
+        is_unmeasured = bool(line) and not any(line[1:])
+        if is_unmeasured and label not in merged:
+            continue
         earlier = merged.get(label, line)
         if label in merged and label[0].startswith("geometric mean"):
             above = list(merged.values())[2 : list(merged).index(label)]
@@ -61,6 +64,6 @@ def merge_figures(old: str, new: str) -> str:
 
 def merge_machines(old: str, new: str, scope: str) -> str:
     """Add the description of a run that repeated only ``scope``, in place of an earlier run of the same scope."""
-    introduction = f"The figures for {scope} are from a later run."
+    introduction = f"This run measured only {scope}."
     kept = [paragraph for paragraph in old.strip().split("\n\n") if not paragraph.startswith(introduction)]
     return "\n\n".join([*kept, f"{introduction}\n{new}"])

@@ -1,8 +1,7 @@
-"""Figures of a run become tables and a picture, with nothing typed by hand."""
+"""Figures of a run become tables, with nothing typed by hand."""
 
 from __future__ import annotations
 
-import xml.etree.ElementTree as ElementTree
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,7 @@ import pytest
 from tests.bench import report
 from tests.bench.case import SIZES, Case, Settings
 from tests.bench.cases import CLUSTER, PARTS, all_cases
-from tests.tools.bench_pages import drawing, pages
+from tests.tools.bench_pages import pages
 from tests.tools.bench_pages.pages import Run, Runs
 
 pytestmark = pytest.mark.slow
@@ -77,21 +76,3 @@ def test_benchmark_page_update_replaces_only_the_tables_that_the_run_measured() 
     assert found["tails"] in written
     assert "stays" in written
     assert pages.with_figures(written, found) == written
-
-
-def test_bench_chart_is_valid_svg_and_shows_every_figure() -> None:
-    run = run_of(tuple(case for case in EVERYTHING if case.part == "fixed"))
-    for row in run["rows"]:
-        if row["name"].endswith("p99.9"):
-            row["medians"] = {"kvserver": 0.3, "etcd": 141.0}
-    drawn = ElementTree.fromstring(pages.picture(Runs([run])))
-    words = [text.text for text in drawn.iter("{http://www.w3.org/2000/svg}text")]
-    assert words.count("0.3") == words.count("140") == 2
-    assert "put, 3 ops/s" in words
-
-
-def test_bench_chart_ticks_enclose_the_data_range() -> None:
-    for lowest, highest in ((0.3, 12), (1.0, 1.0), (0.02, 0.03)):
-        scale = drawing.ticks(lowest, highest)
-        assert scale[0] <= lowest <= highest <= scale[-1]
-        assert len(scale) > 1

@@ -29,7 +29,7 @@ def test_a_run_of_one_row_keeps_the_others_until_the_next_full_run() -> None:
     assert "| reload | B | 400 | 200 | 2.00 |\n| lock | A | 100 | 100 | 1.00 |" in places["coordination"]
     whole, repeated = places["coordination-machine"].split("\n\n")
     assert "kvserver 1.0" in whole
-    assert repeated.startswith("The figures for reload are from a later run.\nMeasured on 2026-01-31: kvserver 3.0")
+    assert repeated.startswith("This run measured only reload.\nMeasured on 2026-01-31: kvserver 3.0")
     places = write(places, "4.0", coordination={"reload": race(100), "lock": race(100)})
     assert places["coordination-machine"].count("Measured") == 1
 
