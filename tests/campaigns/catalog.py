@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
-from tests.tools.release_check.step import EVERYTHING, PRODUCT, SERVER, ByHand, Lane, Step
+from tests.tools.release_check.step import DEPENDENCIES, EVERYTHING, PRODUCT, SERVER, ByHand, Lane, Stage, Step
 
 _DATABASES = ("postgres", "mariadbd", "mariadb")
 _NETWORK = ("root", "unshare", "nsenter", "ip", "nft", "vde_switch", "wirefilter", "haproxy", "nginx")
@@ -15,45 +16,16 @@ _LONG_SUITES = ("history", "strace", *_DATABASES, *_NETWORK, *_BROWSER, *_OTHER_
 
 _WITH_SAMPLES = (*PRODUCT, "examples", "README.md")
 
-# The input lists below must include every file that their campaign imports. test_release_check.py checks that.
-_EVERY_CAMPAIGN = ("tests/__init__.py", "tests/campaigns/__init__.py", "tests/campaigns/summary.py")
-_RAFT_CHECKERS = (
-    "tests/kvserver/__init__.py",
-    *(f"tests/kvserver/raft/{name}.py" for name in ("__init__", "invariants", "simulation")),
+_WITH_TESTS = (
+    *_WITH_SAMPLES,
+    "Makefile",
+    "docs",
+    "tests",
+    # These files only order the tests and list equivalent mutants, and are updated during a release.
+    ":!tests/support/durations.json",
+    ":!tests/campaigns/mutation/equivalent.toml",
 )
-# The Raft search depends on neither the version number nor third-party packages, so a version bump does not make it run
-# again.
-_RAFT_INPUTS = (
-    "kvserver/raft",
-    "kvserver/limits.py",
-    "tests/campaigns/raft_explorer",
-    *_RAFT_CHECKERS,
-    *_EVERY_CAMPAIGN,
-)
-_SIM_INPUTS = (
-    *SERVER,
-    "tests/campaigns/sim",
-    *(f"tests/campaigns/faults/{name}.py" for name in ("__init__", "checker", "translation")),
-    *(f"tests/support/{name}.py" for name in ("__init__", "member", "simfs")),
-    "tests/kvserver/raft/mutants.py",
-    *_RAFT_CHECKERS,
-    *_EVERY_CAMPAIGN,
-)
-_FORMING_INPUTS = (*SERVER, "tests/campaigns/sim/__init__.py", "tests/campaigns/sim/forming", *_EVERY_CAMPAIGN)
-_REPLICAS_INPUTS = (
-    *SERVER,
-    "tests/campaigns/replicas",
-    *(f"tests/kvserver/{name}.py" for name in ("__init__", "auth/__init__", "auth/lease_model")),
-    *_EVERY_CAMPAIGN,
-)
-_FUZZ_INPUTS = (
-    *SERVER,
-    "tests/campaigns/fuzz",
-    *(f"tests/kvserver/{name}.py" for name in ("__init__", "api/fakes", "web/support", "wire/raw")),
-    *(f"tests/kvserver/{package}/__init__.py" for package in ("api", "web", "wire")),
-    *(f"tests/support/{name}.py" for name in ("__init__", "simfs", "timers")),
-    *_EVERY_CAMPAIGN,
-)
+"""The inputs of the pytest suites, which also execute the examples and the manual's code blocks."""
 
 _POSITIONAL_ONLY = {"ONLY": "{}"}
 _ONLY_ONE_PHRASE = {"ONLY": '--only "{}"'}
@@ -69,53 +41,58 @@ _OLD_PACKAGES = (
     "with this Tornado, a handshake gets 501",
 )
 
-_MAIN_SUITE = Step(
-    "test", "Python 3.11 on Debian 12, x86-64: the main suite", "make test", inputs=EVERYTHING, reads_docstrings=True
+_suite = partial(Step, stage=Stage.SUITES, inputs=_WITH_TESTS)
+_quick_check = partial(Step, stage=Stage.QUICK)
+
+_MAIN_SUITE = _quick_check(
+    "test", "Python 3.11 on Debian 12, x86-64: the main suite", "make test", inputs=EVERYTHING, reads_prose=True
 )
 
 _QUICK_CHECKS = [
-    Step(
+    _quick_check(
         "lint",
         "Style, types and import contracts",
         "make lint",
         inputs=EVERYTHING,
-        reads_docstrings=True,
+        reads_prose=True,
         prints_result=False,
     ),
-    Step(
+    _quick_check(
         "docs",
         "The manual builds, and its search works",
         "make test-search",
         needs=_BROWSER,
         inputs=EVERYTHING,
-        reads_docstrings=True,
+        reads_prose=True,
     ),
-    Step(
+    _quick_check(
         "proxies",
         "The blocking classes have the signatures and docstrings of the async ones",
         "python -m pytest -q tests/recipes/sync/test_api_parity.py",
-        reads_docstrings=True,
+        inputs=_WITH_TESTS,
+        reads_prose=True,
     ),
-    Step(
+    _quick_check(
         "wheel",
         "A wheel installs and runs",
         "python -m tests.platforms.installation wheel",
         needs=("commit",),
         inputs=_WITH_SAMPLES,
     ),
-    Step(
+    _quick_check(
         "git-url",
         "A git URL installs and runs",
         "python -m tests.platforms.installation git",
         needs=("commit",),
         inputs=_WITH_SAMPLES,
     ),
-    Step("demo", "The tour runs", "make demo", inputs=_WITH_SAMPLES, prints_result=False),
-    Step(
+    _quick_check("demo", "The tour runs", "make demo", inputs=_WITH_SAMPLES, prints_result=False),
+    _quick_check(
         "call-counts",
         "Common operations cost at most 5 % more calls than in the last release",
         "make bench NAME=calls",
         needs=("history",),
+        inputs=(*PRODUCT, "tests/bench", "tests/support"),
         prints_result=False,
     ),
 ]
@@ -124,12 +101,14 @@ _ARM64 = Step(
     "arm64",
     "Linux on 64-bit ARM, emulated by qemu",
     "python -m tests.platforms.arm64",
+    stage=Stage.SUITES,
     needs=("micromamba", "qemu-aarch64-static"),
+    inputs=_WITH_SAMPLES,
 )
 
 _OTHER_PLATFORMS = [
     *(
-        Step(
+        _suite(
             f"python-{version}",
             f"Python {version}: the main suite",
             f"python -m tests.platforms {version} --make-test",
@@ -137,26 +116,26 @@ _OTHER_PLATFORMS = [
         )
         for version in ("3.12", "3.13", "3.14")
     ),
-    Step(
+    _suite(
         "python-3.15",
         "Python 3.15: the quick tests of the recipes, the client, HTTP/2 and storage",
         "python -m tests.platforms newest --short",
         needs=("micromamba",),
     ),
-    Step(
+    _suite(
         "oldest",
         "The oldest allowed dependencies: the main suite, and a few tests with each later protobuf",
         "make test-minimum",
         expected_skips=_OLD_PACKAGES,
     ),
-    Step(
+    _suite(
         "oldest-short",
         "The oldest allowed dependencies: the slow tests of the integrations",
         "python -m tests.platforms oldest --short",
         expected_skips=_OLD_PACKAGES,
     ),
     _ARM64,
-    Step(
+    _suite(
         "windows",
         "[Windows](#windows), under Wine: a few tests",
         "python -m tests.platforms windows --short",
@@ -166,23 +145,26 @@ _OTHER_PLATFORMS = [
 ]
 
 _SLOW_SUITES = [
-    Step(
+    _suite(
         "test-slow",
         "Python 3.11: the slow suite, with the recipes on etcd 3.7.4, and some of them on 3.5.1",
         "make test-slow",
         needs=_LONG_SUITES,
         expected_skips=("make test-search$",),
     ),
-    Step("test-release", "Python 3.11: the release suite", "make test-release", needs=_LONG_SUITES),
+    _suite("test-release", "Python 3.11: the release suite", "make test-release", needs=_LONG_SUITES),
 ]
 
 _JITTER = Step(
     "jitter",
     "The recipes' tests pass with delays and stalls",
     "python -m tests.campaigns.jitter --seeds 10",
+    inputs=(*PRODUCT, "tests/recipes", "tests/support", "tests/conftest.py"),
     by_hand=ByHand("python -m tests.campaigns.jitter", "ONLY=FILE SEEDS=20 SEED=7", templates=_POSITIONAL_ONLY),
 )
 
+# The tests are no input of this step. Only a sample's first score counts, and tests that were written for its
+# survivors say nothing about other mutants.
 _MUTATION = Step(
     "changed-lines",
     "The tests catch 90 % of small bugs in the lines that have changed since the last release",
@@ -198,7 +180,9 @@ _GROWTH = Step(
     Lane.SIMULATED,
 )
 
-_NARROW_ROLES = Step("narrow-roles", "The recipes touch only the keys that their roles grant", "make test-narrow-roles")
+_NARROW_ROLES = _suite(
+    "narrow-roles", "The recipes touch only the keys that their roles grant", "make test-narrow-roles"
+)
 
 PLATFORMS = [_MAIN_SUITE, *_SLOW_SUITES, *_OTHER_PLATFORMS]
 """The rows of the table in ``docs/versions.md``."""
@@ -235,6 +219,12 @@ _THREE_MEMBERS = Step(
     needs=("go", "h2load"),
     by_hand=ByHand(hint="ROUNDS=3", defaults={"JSON": "bench-3.json"}, templates=_ONLY_ONE_PHRASE),
 )
+_ROUND_TRIPS = Step(
+    "round-trips",
+    "The sequential round trips of a service's start, calls and stop, beside the last release",
+    "python -m tests.bench.round_trips",
+    by_hand=ByHand(hint="2 minutes"),
+)
 
 BENCHMARKS = [
     _CLUSTER,
@@ -268,12 +258,7 @@ BENCHMARKS = [
         needs=("redis-server",),
         by_hand=ByHand(hint="2 minutes; RATE=100", packages=_OTHER_PRODUCTS),
     ),
-    Step(
-        "round-trips",
-        "The sequential round trips of a service's start, calls and stop, beside the last release",
-        "python -m tests.bench.round_trips",
-        by_hand=ByHand(hint="2 minutes"),
-    ),
+    _ROUND_TRIPS,
     Step(
         "fleet",
         "What 1,000 services cost, and how they recover from server failures, beside the last release",
@@ -296,7 +281,7 @@ BENCHMARKS = [
 ]
 """The benchmarks that ``make bench`` can run."""
 
-_README_BENCHMARKS = [
+_PUBLISHED_BENCHMARKS = [
     replace(step, name=f"bench-{step.name}", command=f"{step.command} --rounds 3 --write", prints_result=False)
     for step in (
         replace(
@@ -305,6 +290,7 @@ _README_BENCHMARKS = [
         _CLUSTER,
         _PEERS,
         _COORDINATION,
+        _ROUND_TRIPS,
     )
 ]
 
@@ -315,6 +301,7 @@ EVIDENCE = [
         "python -m tests.compatibility.foreign.robustness --runs 26 --jobs 1 --folder build/trust/robustness",
         Lane.BUSY,
         needs=("go",),
+        inputs=SERVER,
         by_hand=ByHand("python -m tests.compatibility.foreign.robustness", "RUNS=300 JOBS=4"),
     ),
     Step(
@@ -322,6 +309,7 @@ EVIDENCE = [
         "An acknowledged write survives `kill -9`",
         "python -m tests.campaigns.faults --rounds 10 --seed 7",
         Lane.BUSY,
+        inputs=SERVER,
     ),
     Step(
         "power-loss",
@@ -341,7 +329,8 @@ EVIDENCE = [
         "Raft stays safe when messages, writes and crashes are reordered",
         "python -m tests.campaigns.raft_explorer --seconds 1200",
         Lane.SIMULATED,
-        inputs=_RAFT_INPUTS,
+        # The search imports no third-party package.
+        inputs=(),
         by_hand=ByHand(hint="SECONDS=60 SEED=7"),
     ),
     Step(
@@ -349,14 +338,14 @@ EVIDENCE = [
         "Replicas that apply one log by different paths agree",
         "python -m tests.campaigns.replicas --seed 7",
         Lane.SIMULATED,
-        inputs=_REPLICAS_INPUTS,
+        inputs=DEPENDENCIES,
     ),
     Step(
         "sim",
         "A cluster survives power losses, disk faults and clock skew",
         "python -m tests.campaigns.sim --seeds 100 --processes 1",
         Lane.SIMULATED,
-        inputs=_SIM_INPUTS,
+        inputs=DEPENDENCIES,
         by_hand=ByHand("python -m tests.campaigns.sim", "SEEDS=1000", defaults={"SEEDS": "200"}),
     ),
     Step(
@@ -364,21 +353,21 @@ EVIDENCE = [
         "The cluster simulation detects bugs",
         "python -m tests.campaigns.sim --mutants",
         Lane.SIMULATED,
-        inputs=_SIM_INPUTS,
+        inputs=DEPENDENCIES,
     ),
     Step(
         "forming",
         "Bootstrap and member replacement cause no split brain",
         "python -m tests.campaigns.sim.forming --seeds 5000",
         Lane.SIMULATED,
-        inputs=_FORMING_INPUTS,
+        inputs=DEPENDENCIES,
     ),
     Step(
         "forming-mutants",
         "The bootstrap simulation detects bugs",
         "python -m tests.campaigns.sim.forming --mutants",
         Lane.SIMULATED,
-        inputs=_FORMING_INPUTS,
+        inputs=DEPENDENCIES,
     ),
     Step(
         "healing",
@@ -392,7 +381,7 @@ EVIDENCE = [
         "Malformed input does not crash or hang the server's parsers",
         "python -m tests.campaigns.fuzz --seconds 20 --seed 7",
         Lane.BUSY,
-        inputs=_FUZZ_INPUTS,
+        inputs=DEPENDENCIES,
         by_hand=ByHand(
             "python -m tests.campaigns.fuzz",
             "10 minutes; SECONDS=30 ONLY=http2 SEED=7",
@@ -424,7 +413,7 @@ EVIDENCE = [
         Lane.BUSY,
         needs=("go",),
     ),
-    Step("as-user", "The recipes' tests pass for a user whose simple or JWT tokens expire", "make test-as-user"),
+    _suite("as-user", "The recipes' tests pass for a user whose simple or JWT tokens expire", "make test-as-user"),
     Step(
         "network",
         "The recipes recover from network faults within seconds",
@@ -518,6 +507,7 @@ EVIDENCE = [
         "python -m tests.campaigns.frameworks",
         Lane.WAITING,
         needs=("faketime",),
+        inputs=(*PRODUCT, "examples/frameworks"),
         by_hand=ByHand(packages="-e .[servers]"),
     ),
     Step(
@@ -575,14 +565,14 @@ STEPS = [
     *_QUICK_CHECKS,
     _MAIN_SUITE,
     *_OTHER_PLATFORMS,
-    *_README_BENCHMARKS,
     *_SLOW_SUITES,
-    _JITTER,
     _NARROW_ROLES,
+    *_PUBLISHED_BENCHMARKS,
+    _JITTER,
     _MUTATION,
     *EVIDENCE,
 ]
-"""The steps of a release, with the quick ones first. Each lane runs its steps in this order."""
+"""The steps of a release, with the quick ones first. Within a stage, each lane runs its steps in this order."""
 
 CAMPAIGNS = [
     *EVIDENCE,

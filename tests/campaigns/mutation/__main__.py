@@ -40,7 +40,7 @@ def seed_of(root: Path) -> int:
     Uncommitted tests change the seed too. Otherwise, after tests were added for a sample's surviving mutants, the same
     sample would be drawn again and score too high.
     """
-    tests = fingerprint(root, ("tests/*.py",), with_docstrings=True)
+    tests = fingerprint(root, ("tests/*.py",))
     return zlib.crc32(f"{git(root, 'rev-parse', 'HEAD')} {tests}".encode())
 
 

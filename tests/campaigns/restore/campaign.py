@@ -21,7 +21,8 @@ from tests.campaigns.restore.history import Fact, missing_effects, violations
 from tests.kvserver.cluster.machines import kvserver
 from tests.kvserver.cluster.secured import SecuredCluster
 from tests.support.waiting import until
-from tests.tools.release_check.step import ROOT
+
+ROOT = Path(__file__).resolve().parents[3]
 
 RESUME_SECONDS = 90.0
 """How long the workers get to resume. They need about their ttl of 10 seconds, unless the machine is busy."""

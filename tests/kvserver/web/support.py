@@ -29,7 +29,7 @@ from kvserver.proto.rpc_pb2 import (
     ResponseHeader,
 )
 from kvserver.request_budget import RequestBudget
-from kvserver.web import WebServer
+from kvserver.web.server import WebServer
 from kvserver.wire.server import GrpcServer, RequestHead, Responder, ServerStream, StreamMethod, UnaryMethod
 from tests.kvserver.api.fakes import FakeUsers
 

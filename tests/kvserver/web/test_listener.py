@@ -18,8 +18,8 @@ import uvloop
 from kvserver import limits
 from kvserver.errors import StartupError
 from kvserver.proto.rpc_pb2 import PutRequest, PutResponse
-from kvserver.web import ListenError, connections, listener
-from kvserver.web.listener import Listener, detect_protocol
+from kvserver.web import connections, listener
+from kvserver.web.listener import Listener, ListenError, detect_protocol
 from kvserver.wire.client import GrpcConnection
 from tests.kvserver.web.support import Served, serving
 from tests.support.platforms import needs_linux

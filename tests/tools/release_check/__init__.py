@@ -1,1 +1,4 @@
-"""Runs the checks of a release, records their results, and writes them into the manual. Read ``catalog.py`` first."""
+"""Runs the checks of a release, records their results, and writes them into the manual.
+
+Read ``tests/campaigns/catalog.py`` first, which lists the steps.
+"""

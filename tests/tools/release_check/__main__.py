@@ -14,15 +14,19 @@ from tests.tools.release_check.pages import TABLES, Table, write_table
 from tests.tools.release_check.requirements import missing
 from tests.tools.release_check.results import Attempt, Results
 from tests.tools.release_check.runner import LOGS, run_steps
-from tests.tools.release_check.step import ROOT, Step
+from tests.tools.release_check.step import ROOT, Stage, Step
 
 
-def run(root: Path, steps: list[Step], tables: Sequence[Table]) -> None:
-    """Run the steps, and record each result as it arrives. If anything is missing, exit before the first step."""
+def exit_if_anything_is_missing(steps: list[Step]) -> None:
+    """Exit if one of the steps needs something that this machine or checkout lacks."""
     if lacking := missing(steps):
         lines = [f"  {thing}, for {', '.join(names)}" for thing, names in lacking.items()]
         advice = "Provide them, or select other steps with ONLY=. On Debian, run: .ci/install-programs --release"
         sys.exit("\n".join(["Nothing has run, because these are missing:", *lines, advice]))
+
+
+def run(root: Path, steps: list[Step], tables: Sequence[Table]) -> None:
+    """Run the steps, and record each result as it arrives."""
 
     def report(step: Step, attempt: Attempt) -> None:
         # The file is read again, because a pull or another run may have added results in the meantime.
@@ -57,8 +61,19 @@ def print_status(root: Path, steps: list[Step]) -> int:
 
 
 def check_release(root: Path, steps: list[Step], chosen: list[Step], tables: Sequence[Table]) -> int:
-    """Run those of the chosen steps that have not passed on the present code. Return 0 only if all steps have."""
-    run(root, Results(root).remaining(chosen), tables)
+    """Run those of the chosen steps that have not passed on the present code. Return 0 only if all steps have.
+
+    The stages run in order. The fix for a failed suite usually changes the code, which would make the results of all
+    later stages stale, so the check stops after a stage that is still open.
+    """
+    exit_if_anything_is_missing(Results(root).remaining(chosen))
+    for stage in Stage:
+        results = Results(root)
+        if still_open := results.remaining([step for step in steps if step.stage.value < stage.value]):
+            print(f"No further step starts until these have passed: {', '.join(step.name for step in still_open)}.")
+            break
+        if due := results.remaining([step for step in chosen if step.stage is stage]):
+            run(root, due, tables)
     return print_status(root, steps)
 
 
@@ -88,6 +103,7 @@ def main() -> int:
         parser.error("these steps need Linux")
     if options.release:
         return check_release(ROOT, STEPS, named or STEPS, TABLES)
+    exit_if_anything_is_missing(named or EVIDENCE)
     run(ROOT, named or EVIDENCE, TABLES)
     return print_status(ROOT, named or EVIDENCE)
 

@@ -1,9 +1,12 @@
-"""Identifies the code that a step has tested by its contents, so that a result also counts in another clone.
+"""Identifies the code that a step executes by its contents, so that a result also counts in another clone.
 
-The quick steps depend on every file, and most long ones on the product. The server's simulations, ``replicas`` and
-``fuzz`` ignore ``recipes/``. ``raft`` depends only on what it imports, so a new version number does not repeat it.
-Python files count by their syntax trees and doctests, so rewording a comment or a docstring repeats only ``lint``,
-``docs``, ``proxies`` and ``test``.
+A step depends on its declared inputs, and on all that its program imports. Within those files, only what can change
+the step's behaviour counts:
+
+- A Python file counts by its syntax tree and its doctests, and a page by its code blocks. Rewording therefore repeats
+  only the steps that read prose.
+- Of the server's limits, only those count that the step's code names. The version number does not count, because the
+  server only reports it. A step that declares either file as an input depends on all of that file.
 """
 
 from __future__ import annotations
@@ -13,11 +16,17 @@ import re
 import subprocess
 from pathlib import Path
 
-from tests.tools.release_check.syntax import executable_form
+from tests.tools.release_check.imports import files_of_program
+from tests.tools.release_check.step import Step
+from tests.tools.release_check.syntax import executable_form, named_constants
 
 RESULTS_FILE = "tests/tools/release_check/results.json"
 
+_CONSTANTS = {"kvserver/limits.py", "kvserver/__init__.py"}
+"""Nearly every part of the server imports these files, and uses few of their constants."""
+
 _MEASURED = re.compile(rb"^<!-- (bench [a-z-]+|\w+ results) -->$.*?^<!-- end -->$", re.DOTALL | re.MULTILINE)
+_CODE_BLOCK = re.compile(rb"^ *```.*?^ *```$", re.DOTALL | re.MULTILINE)
 
 
 def git(root: Path, *arguments: str) -> str:
@@ -25,24 +34,52 @@ def git(root: Path, *arguments: str) -> str:
     return subprocess.check_output(["git", *arguments], cwd=root, text=True).strip()
 
 
-def fingerprint(root: Path, inputs: tuple[str, ...], *, with_docstrings: bool = False) -> str:
-    """Return a hash of the files below these paths, whether or not they are committed.
+def _listed(root: Path, *paths: str) -> set[str]:
+    """Return the files that match these pathspecs of git, whether or not they are committed."""
+    listing = git(root, "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *paths)
+    return {name for name in listing.split("\0") if name != RESULTS_FILE and (root / name).is_file()}
 
-    The results and tables that steps write do not count. Otherwise each step would make the earlier ones stale.
 
-    Args:
-        with_docstrings: Whether the docstrings, comments and layout of Python files count too.
+def _content(root: Path, name: str, *, with_prose: bool) -> bytes:
+    """Return the part of a file that counts.
+
+    The tables that steps write never count. Otherwise each step would make the earlier ones stale.
     """
-    listing = git(root, "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *inputs)
+    content = (root / name).read_bytes()
+    if name.endswith(".md"):
+        return _MEASURED.sub(b"", content) if with_prose else b"\n".join(_CODE_BLOCK.findall(content))
+    if name.endswith(".py") and not with_prose:
+        return executable_form(name, content)
+    return content
+
+
+def _digest(contents: dict[str, bytes]) -> str:
     digest = hashlib.sha256()
-    for name in sorted(listing.split("\0")):
-        path = root / name
-        if name == RESULTS_FILE or not path.is_file():
-            continue
-        content = path.read_bytes()
-        if path.suffix == ".md":
-            content = _MEASURED.sub(b"", content)
-        elif path.suffix == ".py" and not with_docstrings:
-            content = executable_form(name, content)
+    for name, content in sorted(contents.items()):
         digest.update(f"{name}\0{len(content)}\0".encode() + content)
     return digest.hexdigest()[:16]
+
+
+def fingerprint(root: Path, paths: tuple[str, ...]) -> str:
+    """Return a hash of the files below these paths, including their prose."""
+    return _digest({name: _content(root, name, with_prose=True) for name in _listed(root, *paths)})
+
+
+def files_of_step(root: Path, step: Step) -> tuple[set[str], set[str]]:
+    """Return the files that a step declares, and the further files that its program imports."""
+    declared = _listed(root, *step.inputs) if step.inputs else set()
+    program = re.match(r"python -m (\S+)", step.command)
+    imported = files_of_program(root, program[1], _listed(root, ".")) if program else set()
+    return declared, imported - declared
+
+
+def fingerprint_of_step(root: Path, step: Step) -> str:
+    """Return a hash that changes whenever the step's result could."""
+    declared, imported = files_of_step(root, step)
+    whole = declared | (imported - _CONSTANTS)
+    contents = {name: _content(root, name, with_prose=step.reads_prose) for name in whole}
+    if partly_used := imported & _CONSTANTS:
+        words = set(re.findall(r"\w+", b" ".join(contents.values()).decode(errors="replace")))
+        words.discard("__version__")
+        contents |= {name: named_constants((root / name).read_bytes(), words) for name in partly_used}
+    return _digest(contents)

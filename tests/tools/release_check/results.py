@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass
-from functools import cache, partial
 from pathlib import Path
 
-from tests.tools.release_check.fingerprint import RESULTS_FILE, fingerprint
+from tests.tools.release_check.fingerprint import RESULTS_FILE, fingerprint_of_step
 from tests.tools.release_check.step import Step
 
 
@@ -55,13 +54,12 @@ class Results:
 
     def remaining(self, steps: list[Step]) -> list[Step]:
         """Return the steps that have not passed on the present code."""
-        present = cache(partial(fingerprint, self._root))
 
         def has_passed(step: Step) -> bool:
             latest = self.latest(step)
             if latest is None or not latest.passed:
                 return False
-            return latest.fingerprint == present(step.inputs, with_docstrings=step.reads_docstrings)
+            return latest.fingerprint == fingerprint_of_step(self._root, step)
 
         return [step for step in steps if not has_passed(step)]
 

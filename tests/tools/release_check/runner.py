@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvserver import __version__
-from tests.tools.release_check.fingerprint import fingerprint, git
+from tests.tools.release_check.fingerprint import fingerprint_of_step, git
 from tests.tools.release_check.results import Attempt
 from tests.tools.release_check.step import Lane, Step, split_command
 from tests.tools.release_check.verdict import judge
@@ -79,7 +79,7 @@ def _new_log(directory: Path) -> Path:
 async def _run_step(root: Path, step: Step) -> Attempt:
     log = _new_log(root / LOGS / step.name)
     # Take the fingerprint of the code first, so that an edit during the step makes the result stale.
-    tested = fingerprint(root, step.inputs, with_docstrings=step.reads_docstrings)
+    tested = fingerprint_of_step(root, step)
     commit = git(root, "rev-parse", "--short=8", "HEAD")
     began = time.monotonic()
     try:

@@ -11,17 +11,31 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 
-SERVER = ("kvserver", "pyproject.toml", ".ci/constraints.txt")
-"""The server and its dependencies."""
+DEPENDENCIES = (".ci/constraints.txt",)
+"""The inputs of a step that starts no server, and executes only what it imports."""
 
-PRODUCT = (*SERVER, "recipes")
-"""The inputs of most long steps. Tests and the manual are left out, so editing them does not rerun those steps."""
+SERVER = (*DEPENDENCIES, "kvserver", ":!kvserver/__init__.py")
+"""The inputs of a step that starts servers, but does not use the recipes. The version number is left out."""
+
+PRODUCT = (*DEPENDENCIES, "kvserver", "recipes", "pyproject.toml")
+"""The inputs of a step that can execute any part of the product."""
 
 EVERYTHING = (".",)
 
 
+class Stage(Enum):
+    """A release check starts a stage only when all steps of the earlier stages have passed on the present code."""
+
+    QUICK = auto()
+    """Lint, the main suite, and other checks that take minutes."""
+    SUITES = auto()
+    """All other pytest suites, on every Python and platform."""
+    CAMPAIGNS = auto()
+    """The campaigns and benchmarks."""
+
+
 class Lane(Enum):
-    """``ALONE`` runs first. The other lanes then run in parallel, each with one step at a time."""
+    """Within a stage, ``ALONE`` runs first. The other lanes then run in parallel, each with one step at a time."""
 
     ALONE = auto()
     """The step uses all cores or measures time, so nothing runs beside it."""
@@ -63,8 +77,9 @@ class Step:
     Attributes:
         description: What a pass shows. The manual's tables quote it.
         needs: Names from ``requirements.py``. Without these, the command would fail or would silently test less.
-        inputs: A change in these paths makes an earlier pass stale.
-        reads_docstrings: Whether a change of only docstrings or comments does that too.
+        inputs: Pathspecs of git for what the step executes or reads, besides the imports of a ``python -m`` command.
+            A change in any of these files makes an earlier pass stale.
+        reads_prose: Whether a change of only comments, docstrings or the text of a page does that too.
         expected_skips: Patterns for the reasons to skip a test in this step, besides those in ``verdict.py``.
         prints_result: Whether the output must have a campaign's summary or pytest's count of passed tests.
         timeout_seconds: This only ends a step that hangs. A simulation can wait for the CPU for most of an hour.
@@ -74,9 +89,10 @@ class Step:
     description: str
     command: str
     lane: Lane = Lane.ALONE
+    stage: Stage = Stage.CAMPAIGNS
     needs: tuple[str, ...] = ()
     inputs: tuple[str, ...] = PRODUCT
-    reads_docstrings: bool = False
+    reads_prose: bool = False
     expected_skips: tuple[str, ...] = ()
     prints_result: bool = True
     timeout_seconds: float = 7200

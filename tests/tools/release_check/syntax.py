@@ -34,3 +34,19 @@ def executable_form(name: str, source: bytes) -> bytes:
     parser = doctest.DocTestParser()
     examples = [example for text in remove_docstrings(tree) for example in parser.get_examples(text, name)]
     return repr((ast.dump(tree), [(example.source, example.want) for example in examples])).encode()
+
+
+def named_constants(source: bytes, names: set[str]) -> bytes:
+    """Return a module's statements, without those constants that neither the names nor the other statements use."""
+    tree = ast.parse(source)
+    remove_docstrings(tree)
+    used = set(names)
+    kept = []
+    # A constant can depend only on earlier ones, so one pass from the end finds all that are needed.
+    for statement in reversed(tree.body):
+        mentioned = [node for node in ast.walk(statement) if isinstance(node, ast.Name)]
+        assigned = {node.id for node in mentioned if isinstance(node.ctx, ast.Store)}
+        if not isinstance(statement, ast.Assign | ast.AnnAssign) or assigned & used:
+            kept.append(ast.unparse(statement))
+            used |= {node.id for node in mentioned}
+    return "\n".join(kept).encode()

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -17,18 +17,19 @@ from tests.campaigns.__main__ import CHOICES
 from tests.campaigns.catalog import BENCHMARKS, CAMPAIGNS, STEPS
 from tests.support.platforms import needs_linux
 from tests.tools.release_check.__main__ import check_release, run
-from tests.tools.release_check.fingerprint import RESULTS_FILE, fingerprint, git
+from tests.tools.release_check.fingerprint import RESULTS_FILE, files_of_step, fingerprint_of_step, git
 from tests.tools.release_check.pages import TABLES, Table, render
 from tests.tools.release_check.results import Attempt, Results
 from tests.tools.release_check.runner import LOGS
-from tests.tools.release_check.step import EVERYTHING, ROOT, Lane, Step, split_command
+from tests.tools.release_check.step import EVERYTHING, ROOT, Lane, Stage, Step, split_command
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_linux("the campaigns")]
 
 PASS = "print('Summary: fine')"
 
-INPUTS = {each.name: each.inputs for each in STEPS}
-WITHOUT_RECIPES = {"raft", "replicas", "sim", "sim-mutants", "forming", "forming-mutants", "fuzz"}
+BY_NAME = {each.name: each for each in STEPS}
+SIMULATIONS = {"raft", "replicas", "sim", "sim-mutants", "forming", "forming-mutants", "fuzz"}
+WITHOUT_RECIPES = SIMULATIONS | {"robustness", "kills"}
 
 
 @pytest.fixture
@@ -108,8 +109,41 @@ def test_a_check_of_some_steps_does_not_pass_the_release(root: Path) -> None:
     assert attempt_counts(root, *steps) == [1, 0]
 
 
+@pytest.mark.parametrize("failing", [Stage.QUICK, Stage.SUITES])
+def test_a_stage_starts_only_after_the_earlier_stages_have_passed(root: Path, failing: Stage) -> None:
+    campaign = step("campaign")
+    broken = step("broken", f"open('build/repaired'); {PASS}", stage=failing)
+    suite = step("suite", stage=Stage.SUITES)
+    assert check(root, campaign, broken, suite) == 1
+    assert attempt_counts(root, campaign, broken, suite) == [0, 1, int(failing is Stage.SUITES)]
+    (root / "build/repaired").touch()
+    assert check(root, campaign, broken, suite) == 0
+    assert attempt_counts(root, campaign, broken, suite) == [1, 2, 1]
+
+
+def test_no_campaign_starts_if_the_suites_passed_on_different_code(root: Path) -> None:
+    first = step("first", stage=Stage.QUICK)
+    second = step("second", f"open('edited', 'w'); {PASS}", stage=Stage.SUITES)
+    steps = replace(first, inputs=EVERYTHING), second, step("campaign")
+    assert check(root, *steps) == 1
+    assert attempt_counts(root, *steps) == [1, 1, 0]
+
+
+def test_a_chosen_campaign_waits_for_suites_that_were_not_chosen(root: Path, capsys) -> None:
+    steps = [step("suite", stage=Stage.SUITES), step("campaign")]
+    assert check_release(root, steps, steps[1:], []) == 1
+    assert attempt_counts(root, *steps) == [0, 0]
+    assert "No further step starts until these have passed: suite." in capsys.readouterr().out
+
+
+def test_lint_and_every_pytest_suite_come_before_the_campaigns() -> None:
+    early = re.compile(r"make (lint|test)|python -m (pytest|tests\.platforms)")
+    assert {each.name for each in STEPS if early.match(each.command) and each.stage is Stage.CAMPAIGNS} == set()
+
+
 def test_all_missing_programs_are_named_before_any_step_runs(root: Path) -> None:
-    steps = step("first"), step("second", needs=("git", "absent-a")), step("third", needs=("absent-a", "absent-b"))
+    first = step("first", stage=Stage.QUICK)
+    steps = first, step("second", needs=("git", "absent-a")), step("third", needs=("absent-a", "absent-b"))
     with pytest.raises(SystemExit, match=r"missing:\n.*absent-a, for second, third\n.*absent-b, for third\n"):
         check(root, *steps)
     assert attempt_counts(root, *steps) == [0, 0, 0]
@@ -203,24 +237,97 @@ def test_each_step_has_its_own_name(steps: list[Step]) -> None:
     assert len({each.name for each in steps}) == len(steps)
 
 
+@pytest.fixture(scope="module")
+def copy(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A repository with a copy of the server and of the tests."""
+    copy = tmp_path_factory.mktemp("copy")
+    for name in ("kvserver", "tests", ".ci"):
+        shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copy(ROOT / "pyproject.toml", copy)
+    git(copy, "init", "--quiet")
+    return copy
+
+
+def server_fingerprints(root: Path) -> dict[str, str]:
+    return {name: fingerprint_of_step(root, BY_NAME[name]) for name in WITHOUT_RECIPES}
+
+
+@pytest.fixture(scope="module")
+def unedited(copy: Path) -> dict[str, str]:
+    return server_fingerprints(copy)
+
+
+SERVERS = {"robustness", "kills"}
+
+
 @pytest.mark.parametrize(
-    ("edited", "repeated"),
+    ("edited", "old", "new", "repeated"),
     [
-        ("recipes/locks/lock.py", set()),
-        ("kvserver/raft/core.py", WITHOUT_RECIPES),
-        ("kvserver/mvcc/store.py", WITHOUT_RECIPES - {"raft"}),
-        ("kvserver/__init__.py", WITHOUT_RECIPES - {"raft"}),
-        ("pyproject.toml", WITHOUT_RECIPES - {"raft"}),
-        ("tests/campaigns/raft_explorer/invariants.py", {"raft"}),
+        ("kvserver/raft/core.py", "\nclass ", "\nEDITED = 1\nclass ", WITHOUT_RECIPES),
+        ("kvserver/limits.py", "RAFT_PENDING_READS_MAX = ", "RAFT_PENDING_READS_MAX = 1 + ", WITHOUT_RECIPES),
+        ("kvserver/limits.py", "HTTP_DRAIN_BYTES_MAX = ", "HTTP_DRAIN_BYTES_MAX = 1 + ", SERVERS | {"fuzz"}),
+        ("kvserver/__init__.py", '__version__ = "', '__version__ = "1', set()),
+        ("pyproject.toml", 'version = "', 'version = "1', set()),
+        ("kvserver/api/watch.py", "\nclass ", "\nEDITED = 1\nclass ", SERVERS),
+        (".ci/constraints.txt", "protobuf==", "protobuf==1", WITHOUT_RECIPES - {"raft"}),
+        ("tests/campaigns/raft_explorer/invariants.py", "\ndef ", "\nEDITED = 1\ndef ", {"raft"}),
+        ("tests/compatibility/foreign/robustness/run_test.go", "package ", "package edited", {"robustness"}),
     ],
 )
 def test_an_edit_repeats_only_the_server_campaigns_that_it_can_affect(
-    root: Path, edited: str, repeated: set[str]
+    copy: Path, unedited: dict[str, str], edited: str, old: str, new: str, repeated: set[str]
 ) -> None:
-    before = {name: fingerprint(root, INPUTS[name]) for name in WITHOUT_RECIPES}
-    (root / edited).parent.mkdir(parents=True, exist_ok=True)
-    (root / edited).write_text("edited")
-    assert {name for name in before if fingerprint(root, INPUTS[name]) != before[name]} == repeated
+    original = (copy / edited).read_text()
+    assert old in original
+    (copy / edited).write_text(original.replace(old, new, 1))
+    try:
+        after = server_fingerprints(copy)
+    finally:
+        (copy / edited).write_text(original)
+    assert {name for name in after if after[name] != unedited[name]} == repeated
+
+
+PROGRAM = {
+    "tests/__init__.py": "",
+    "tests/campaign/__init__.py": "",
+    "tests/campaign/__main__.py": "from . import helper\ndef later(): from tests.lazy import name",
+    "tests/campaign/helper.py": "from kvserver import limits\nlimits.USED\nrun('-m tests.worker')",
+    "tests/campaign/target.bin": "1",
+    "tests/campaign/test_short.py": "1",
+    "tests/campaign/RESULTS.md": "```\n1\n```",
+    "tests/lazy.py": "import tests.deep",
+    "tests/deep.py": "1",
+    "tests/worker/__main__.py": "1",
+    "tests/unrelated.py": "1",
+    "kvserver/limits.py": "BASE = 1\nOTHER = 2\nUSED = BASE * 3",
+    "page.md": "Prose 1.\n\n```python\nprint(2)\n```\n",
+}
+
+
+@pytest.mark.parametrize(
+    ("edited", "number", "is_repeated"),
+    [
+        ("tests/campaign/target.bin", "1", True),
+        ("tests/campaign/test_short.py", "1", False),
+        ("tests/campaign/RESULTS.md", "1", False),
+        ("tests/deep.py", "1", True),
+        ("tests/worker/__main__.py", "1", True),
+        ("tests/unrelated.py", "1", False),
+        ("kvserver/limits.py", "1", True),
+        ("kvserver/limits.py", "2", False),
+        ("kvserver/limits.py", "3", True),
+        ("page.md", "1", False),
+        ("page.md", "2", True),
+    ],
+)
+def test_a_step_depends_on_what_its_program_can_execute(root: Path, edited, number, is_repeated) -> None:
+    for name, text in PROGRAM.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    campaign = Step("campaign", "", "python -m tests.campaign --seed 7", inputs=("page.md",))
+    before = fingerprint_of_step(root, campaign)
+    (root / edited).write_text(PROGRAM[edited].replace(number, "9"))
+    assert (fingerprint_of_step(root, campaign) != before) == is_repeated
 
 
 # The prompt is escaped, because the project's own doctests would otherwise expect to run this example.
@@ -255,7 +362,7 @@ def double(number):
 )
 def test_rewording_repeats_only_the_steps_that_read_docstrings(root: Path, old, new, changes_behaviour) -> None:
     long_check = step("long", inputs=("module.py",))
-    docs = step("docs", inputs=("module.py",), reads_docstrings=True)
+    docs = step("docs", inputs=("module.py",), reads_prose=True)
     (root / "module.py").write_text(DOCUMENTED)
     assert check(root, long_check, docs) == 0
     (root / "module.py").write_text(DOCUMENTED.replace(old, new))
@@ -263,15 +370,16 @@ def test_rewording_repeats_only_the_steps_that_read_docstrings(root: Path, old, 
 
 
 def test_only_quick_steps_read_docstrings() -> None:
-    assert {each.name for each in STEPS if each.reads_docstrings} == {"lint", "docs", "proxies", "test"}
+    assert {each.name for each in STEPS if each.reads_prose} == {"lint", "docs", "proxies", "test"}
 
 
 def test_all_other_steps_depend_on_the_recipes() -> None:
-    assert {name for name, inputs in INPUTS.items() if {"recipes", "."}.isdisjoint(inputs)} == WITHOUT_RECIPES
+    assert {each.name for each in STEPS if {"recipes", "."}.isdisjoint(each.inputs)} == WITHOUT_RECIPES
 
 
 def test_every_input_exists() -> None:
-    assert {path for inputs in INPUTS.values() for path in inputs if not (ROOT / path).exists()} == set()
+    paths = {path.removeprefix(":!") for each in STEPS for path in each.inputs}
+    assert {path for path in paths if not (ROOT / path).exists()} == set()
 
 
 @pytest.fixture(scope="module")
@@ -294,26 +402,15 @@ def imported_modules(graph, package: str) -> set[str]:
     return found
 
 
-def is_only_the_version(file: str) -> bool:
-    _docstring, *statements = ast.parse((ROOT / file).read_text()).body
-    return list(map(ast.unparse, statements)) == [
-        "from __future__ import annotations",
-        f"__version__ = {__version__!r}",
-    ]
-
-
 @pytest.mark.parametrize("name", sorted(WITHOUT_RECIPES))
-def test_the_inputs_of_a_server_campaign_cover_all_that_it_imports(import_graph, name: str) -> None:
-    _python, _flag, package, *_ = split_command(CHOICES["campaign"][name].command)
-    uncovered = set()
+def test_a_server_campaign_depends_on_all_that_grimp_finds_and_not_on_the_recipes(import_graph, name: str) -> None:
+    _python, _flag, package, *_ = split_command(BY_NAME[name].command)
+    expected = set()
     for module in imported_modules(import_graph, package) - sys.stdlib_module_names:
         path = module.replace(".", "/")
         sources = [file for file in (f"{path}.py", f"{path}/__init__.py") if (ROOT / file).exists()]
         # A module without a source here belongs to a dependency, whose version the constraints decide.
-        file = Path(sources[0] if sources else ".ci/constraints.txt")
-        if not any(map(file.is_relative_to, INPUTS[name])):
-            uncovered.add(file.as_posix())
-    # Importing any part of kvserver runs this file, but only kvserver/version.py reads the version from it.
-    if is_only_the_version("kvserver/__init__.py"):
-        uncovered.discard("kvserver/__init__.py")
-    assert uncovered == set(), "add these to the step's inputs in tests/campaigns/catalog.py, or do not import them"
+        expected.add(sources[0] if sources else ".ci/constraints.txt")
+    found = set.union(*files_of_step(ROOT, BY_NAME[name]))
+    assert expected - found == set()
+    assert [file for file in found if file.startswith("recipes/")] == []
