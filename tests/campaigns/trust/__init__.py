@@ -1,1 +1,0 @@
-"""Runs the checks of a release, records their results, and writes them into the manual. Read ``catalog.py`` first."""
