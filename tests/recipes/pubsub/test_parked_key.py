@@ -492,3 +492,45 @@ def test_record_has_the_errors_of_several_keys() -> None:
     assert len(record.errors) == 10
     assert record.failure.id not in record.errors
     assert all(error == f"key {message_id[:8]} is down" for message_id, error in record.errors.items())
+
+
+def test_retried_dead_letter_that_was_released_ends_when_its_batch_succeeds() -> None:
+    pending = message(1, 0)
+    letter = message(1, 1)
+    backlog = take_over([pending], batch=10)
+    backlog.requeue(*take_batch(backlog), due=100)
+    backlog.revive([letter], are_all=True)
+    backlog.requeue(*take_batch(backlog))
+
+    backlog.all_done(take_batch(backlog))
+
+    assert list(backlog.ended) == [letter]
+    assert not commit(backlog).has_handled(pending.offset, pending.id)
+
+
+def test_shard_stops_committing_when_its_last_parked_key_returns_after_an_empty_page() -> None:
+    key = f"{0:08x}"
+    backlog = take_over((), ShardProgress(9).with_parked({key: ShardProgress(0)}))
+    backlog.pages_to_read()
+    backlog.read_page(key, [], 9)
+    backlog.read([message(10, 0)])
+    backlog.done(backlog.take(admit_all))
+
+    assert not commit(backlog).parked
+    assert not backlog.must_be_stored
+
+
+def test_parking_behind_a_retried_dead_letter_repeats_no_handled_message() -> None:
+    backlog = take_over(messages(2, 0))
+    backlog.failed(take(backlog), "an error", due=0, final=True)
+    backlog.done(take(backlog))
+    letter = backlog.dead.popleft()
+    backlog.dead_lettered(letter.message)
+    backlog.postpone(letter)
+    backlog.revive([message(0, 0)], are_all=True)
+    backlog.read(messages(1100, 0, first=3))
+
+    fail_all(backlog, range(1))
+
+    [offsets] = commit(backlog).parked.values()
+    assert [offsets.has_handled(offset) for offset in (1, 2, 3)] == [False, True, False]
