@@ -426,16 +426,18 @@ def test_page_is_listed_before_it_is_delivered_so_a_crash_makes_it_suspect() -> 
     assert [successor.is_suspect(one) for one in messages(3, 0)] == [True, True, False]
 
 
-@pytest.mark.parametrize(("handled_per_second", "is_parked"), [(600, False), (100, True)])
-def test_key_without_failures_is_parked_only_if_it_is_slow(handled_per_second: int, is_parked: bool) -> None:
+@pytest.mark.parametrize(
+    ("per_second", "is_paused", "is_parked"), [(60, False, False), (40, False, True), (0, True, False)]
+)
+def test_key_without_failures_is_parked_only_if_it_is_slow(per_second: int, is_paused: bool, is_parked: bool) -> None:
     backlog = take_over(messages(3000, 0))
     [running] = take_all(backlog)
-    assert backlog.check_pace(0) == 1
-    for _ in range(handled_per_second):
+    assert backlog.check_pace(0) == 3
+    for _ in range(3 * per_second):
         backlog.done(running)
         [running] = take_all(backlog)
 
-    backlog.check_pace(1)
+    backlog.check_pace(3, is_paused=is_paused)
     take_all(backlog)
 
     assert bool(backlog.parked) == is_parked
@@ -456,7 +458,7 @@ def test_key_with_a_deferred_message_fills_its_shard() -> None:
     backlog.defer(take(backlog))
     take_all(backlog)
     backlog.check_pace(0)
-    backlog.check_pace(1)
+    backlog.check_pace(3)
 
     assert not take_all(backlog)
     assert backlog.is_half_full
