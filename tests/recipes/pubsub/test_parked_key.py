@@ -112,11 +112,26 @@ class History:
         if not self.backlog.read_page(key, [one for one in later if one.offset <= through], through):
             self.pages = {}
 
+    def cut_series(self) -> None:
+        """Handle some of the lent messages, and leave the next one in flight."""
+        if lent := self.backlog.lent:
+            place = self.rng.randrange(len(lent))
+            for one in lent[:place]:
+                self.check_is_next(one, [])
+                self.note([one])
+            self.check_is_next(lent[place], [])
+            self.backlog.take_back(place)
+            self.calls.append([lent[place]])
+
     def take(self) -> None:
         backlog = self.backlog
+        self.cut_series()
         self.now += 0.25
         backlog.release_due(self.now)
         backlog.check_pace(self.now)
+        if self.batch == 1 and not self.calls and backlog.may_lend:
+            assert backlog.lend()
+            return
         if self.batch > 1:
             call = backlog.take_batch(BatchRoom(self.batch), admit_all)
         else:
@@ -157,7 +172,9 @@ class History:
                 self.backlog.done(one)
         for one in reversed(returned):
             due = self.now + rng.randrange(5)
-            if key_of(one) == STUCK[-1]:
+            if rng.random() < 0.1:
+                self.backlog.requeue(one)
+            elif key_of(one) == STUCK[-1]:
                 self.due[one.id] = due
                 self.backlog.requeue(one, due=due)
             elif len(call) > 1:
@@ -235,15 +252,19 @@ class History:
         self.advance_commit()
 
     def skip(self) -> None:
+        self.cut_series()
         busy = {one.id for call in (*self.calls, self.backlog._suspects.isolated) for one in call}
         busy |= self.settled
         waiting = [one for one in self.log if key_of(one) in STUCK and one.id not in busy]
         if waiting and not self.has_old_members:
             chosen = self.rng.choice(waiting[: self.rng.choice([1, 5, 50])])
             self.skips[chosen.id] = chosen.offset
+            # The first message of a released batch has the delay of all, so skipping it ends that delay.
+            self.due = {name: due for name, due in self.due.items() if not name.startswith(key_of(chosen))}
             self.backlog.skip(self.skips)
 
     def revive(self) -> None:
+        self.cut_series()
         ids = sorted(self.letters.keys() & self.handled - self.revived.keys() - self.skips.keys())
         if ids and not self.has_old_members and self.txn is None:
             chosen = self.letters.pop(self.rng.choice(ids))
@@ -257,6 +278,7 @@ class History:
             self.log = [one for one in self.log if one.offset in kept]
 
     def change_owner(self) -> None:
+        self.cut_series()
         if self.rng.random() < 0.4:
             self.commit(owner=0)
         elif self.txn is not None and self.rng.random() < 0.5:
@@ -275,6 +297,7 @@ class History:
         for _ in range(4):
             self.read_parked()
             self.take()
+        self.cut_series()
         while self.calls:
             self.end_call()
         self.commit()
@@ -316,6 +339,7 @@ def play(seed: int) -> None:
     assert queues._waiting_bytes == history.backlog._offsets.unsettled == queues.failing == 0
     assert not any([queues.keys, queues.released, queues.evicted, queues.overtaken, queues.size_limits])
     assert not history.backlog._suspects.marked
+    assert not history.backlog.must_be_stored
 
 
 @pytest.mark.guarantee
@@ -385,16 +409,18 @@ def test_large_message_of_a_timed_out_call_stays_in_memory_for_its_dead_letter()
 def test_series_leaves_out_parked_keys_and_yields_to_their_retries() -> None:
     backlog = take_over(messages(1100, 0))
     fail_all(backlog, range(1))
-    backlog.read([message(1101), message(1102, 0), *messages(3, first=1103)])
+    backlog.read(messages(2, 0, first=1101))
+    assert not backlog.may_lend
+    backlog.read([message(1103), message(1104, 0), *messages(3, first=1105)])
 
     assert backlog.may_lend
-    assert backlog.lend() == [message(1101), *messages(3, first=1103)]
+    assert backlog.lend() == [message(1103), *messages(3, first=1105)]
 
     backlog.release_due(100)
     backlog.take_back(1)
-    backlog.done(message(1103))
+    backlog.done(message(1105))
     assert not backlog.may_lend
-    assert take_all(backlog) == [message(1, 0), *messages(2, first=1104)]
+    assert take_all(backlog) == [message(1, 0), *messages(2, first=1106)]
 
 
 def test_reading_of_pages_pauses_while_enough_wait_for_a_slot() -> None:
