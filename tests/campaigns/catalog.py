@@ -18,6 +18,7 @@ _WITH_SAMPLES = (*PRODUCT, "examples", "README.md")
 
 _WITH_TESTS = (
     *_WITH_SAMPLES,
+    ".ci",
     "Makefile",
     "docs",
     "tests",
@@ -25,7 +26,7 @@ _WITH_TESTS = (
     ":!tests/support/durations.json",
     ":!tests/campaigns/mutation/equivalent.toml",
 )
-"""The inputs of the pytest suites, which also execute the examples and the manual's code blocks."""
+"""The inputs of the pytest suites, which also execute the examples and the code in the manual."""
 
 _POSITIONAL_ONLY = {"ONLY": "{}"}
 _ONLY_ONE_PHRASE = {"ONLY": '--only "{}"'}
@@ -72,6 +73,13 @@ _QUICK_CHECKS = [
         inputs=_WITH_TESTS,
         reads_prose=True,
     ),
+    # The slow suite has this test too, but an edit of the changelog does not repeat that suite.
+    _quick_check(
+        "surface",
+        "The changelog names every breaking change of the documented API",
+        "python -m pytest -q tests/compatibility/released/test_surface.py",
+        inputs=EVERYTHING,
+    ),
     _quick_check(
         "wheel",
         "A wheel installs and runs",
@@ -86,13 +94,13 @@ _QUICK_CHECKS = [
         needs=("commit",),
         inputs=_WITH_SAMPLES,
     ),
-    _quick_check("demo", "The tour runs", "make demo", inputs=_WITH_SAMPLES, prints_result=False),
+    _quick_check("demo", "The tour runs", "make demo", inputs=(*_WITH_SAMPLES, "Makefile"), prints_result=False),
     _quick_check(
         "call-counts",
         "Common operations cost at most 5 % more calls than in the last release",
         "make bench NAME=calls",
         needs=("history",),
-        inputs=(*PRODUCT, "tests/bench", "tests/support"),
+        inputs=_WITH_TESTS,
         prints_result=False,
     ),
 ]
@@ -159,7 +167,7 @@ _JITTER = Step(
     "jitter",
     "The recipes' tests pass with delays and stalls",
     "python -m tests.campaigns.jitter --seeds 10",
-    inputs=(*PRODUCT, "tests/recipes", "tests/support", "tests/conftest.py"),
+    inputs=_WITH_TESTS,
     by_hand=ByHand("python -m tests.campaigns.jitter", "ONLY=FILE SEEDS=20 SEED=7", templates=_POSITIONAL_ONLY),
 )
 
@@ -323,6 +331,7 @@ EVIDENCE = [
         "An acknowledged write survives the loss of the leader",
         "python -m tests.kvserver.integration --kills 5 --seed 7",
         Lane.BUSY,
+        inputs=(*PRODUCT, "tests/compatibility/foreign/clients"),
     ),
     Step(
         "raft",

@@ -3,8 +3,8 @@
 A step depends on its declared inputs, and on all that its program imports. Within those files, only what can change
 the step's behaviour counts:
 
-- A Python file counts by its syntax tree and its doctests, and a page by its code blocks. Rewording therefore repeats
-  only the steps that read prose.
+- A Python file counts by its syntax tree and its doctests. A page counts by its code, and by the headings and comments
+  that tell tests how to run that code. Rewording therefore repeats only the steps that read prose.
 - Of the server's limits, only those count that the step's code names. The version number does not count, because the
   server only reports it. A step that declares either file as an input depends on all of that file.
 """
@@ -26,7 +26,8 @@ _CONSTANTS = {"kvserver/limits.py", "kvserver/__init__.py"}
 """Nearly every part of the server imports these files, and uses few of their constants."""
 
 _MEASURED = re.compile(rb"^<!-- (bench [a-z-]+|\w+ results) -->$.*?^<!-- end -->$", re.DOTALL | re.MULTILINE)
-_CODE_BLOCK = re.compile(rb"^ *```.*?^ *```$", re.DOTALL | re.MULTILINE)
+_EXECUTED = re.compile(rb"^ *```.*?^ *```$|`[^`]+`|<!--.*?-->|^#[^\n]*", re.DOTALL | re.MULTILINE)
+"""A page's code blocks, inline code, comments and headings."""
 
 
 def git(root: Path, *arguments: str) -> str:
@@ -47,7 +48,8 @@ def _content(root: Path, name: str, *, with_prose: bool) -> bytes:
     """
     content = (root / name).read_bytes()
     if name.endswith(".md"):
-        return _MEASURED.sub(b"", content) if with_prose else b"\n".join(_CODE_BLOCK.findall(content))
+        written_by_hand = _MEASURED.sub(b"", content)
+        return written_by_hand if with_prose else b"\n".join(_EXECUTED.findall(written_by_hand))
     if name.endswith(".py") and not with_prose:
         return executable_form(name, content)
     return content

@@ -1,7 +1,8 @@
 """Finds the project's files that a program can execute, by following its imports in the source.
 
-The search errs on the side of too many files. It includes imports inside functions and under ``TYPE_CHECKING``, and
-any module of the tests or examples that a string names, because a campaign may start that module in a subprocess.
+The search errs on the side of too many files. It includes imports inside functions and under ``TYPE_CHECKING``. It also
+includes what a string names, because a campaign may start or read it: any module of the tests or examples, and any file
+in the folder of the module that has the string.
 """
 
 from __future__ import annotations
@@ -18,11 +19,13 @@ _NAMED_MODULE = re.compile(r"\b(?:tests|examples)(?:\.\w+)+")
 
 
 @cache
-def _mentioned_modules(file: str, source: bytes) -> frozenset[str]:
-    """Return the dotted names that a module imports or starts. Some are names within modules, or are not ours."""
+def _mentioned_files(file: str, source: bytes) -> frozenset[str]:
+    """Return the paths of all that a module might import, start or read. Most of these paths do not exist."""
     tree = ast.parse(source, file)
     remove_docstrings(tree)
+    folder = PurePosixPath(file).parent
     names = set()
+    neighbours = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
@@ -32,7 +35,8 @@ def _mentioned_modules(file: str, source: bytes) -> frozenset[str]:
             names |= {f"{module}.{alias.name}" for alias in node.names}
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
             names |= {f"{name}.__main__" for name in _NAMED_MODULE.findall(node.value)}
-    return frozenset(names)
+            neighbours.add(f"{folder}/{node.value}")
+    return frozenset(neighbours.union(*map(_files_of, names)))
 
 
 def _files_of(name: str) -> set[str]:
@@ -55,6 +59,6 @@ def files_of_program(root: Path, module: str, files: Collection[str]) -> set[str
         file = waiting.pop()
         found.add(file)
         if file.endswith(".py"):
-            for name in _mentioned_modules(file, (root / file).read_bytes()):
-                waiting |= {each for each in _files_of(name) if each in files and each not in found}
+            mentioned = _mentioned_files(file, (root / file).read_bytes())
+            waiting |= {each for each in mentioned if each in files and each not in found}
     return found

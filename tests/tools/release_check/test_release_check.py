@@ -129,11 +129,12 @@ def test_no_campaign_starts_if_the_suites_passed_on_different_code(root: Path) -
     assert attempt_counts(root, *steps) == [1, 1, 0]
 
 
-def test_a_chosen_campaign_waits_for_suites_that_were_not_chosen(root: Path, capsys) -> None:
-    steps = [step("suite", stage=Stage.SUITES), step("campaign")]
+@pytest.mark.parametrize("stage", [Stage.QUICK, Stage.SUITES])
+def test_a_chosen_campaign_waits_for_suites_that_were_not_chosen(root: Path, capsys, stage: Stage) -> None:
+    steps = [step("suite", stage=stage), step("campaign")]
     assert check_release(root, steps, steps[1:], []) == 1
     assert attempt_counts(root, *steps) == [0, 0]
-    assert "No further step starts until these have passed: suite." in capsys.readouterr().out
+    assert capsys.readouterr().out.count("No further step starts until these have passed: suite.") == 1
 
 
 def test_lint_and_every_pytest_suite_come_before_the_campaigns() -> None:
@@ -287,21 +288,65 @@ def test_an_edit_repeats_only_the_server_campaigns_that_it_can_affect(
     assert {name for name in after if after[name] != unedited[name]} == repeated
 
 
+PAGE = """# Heading 1
+
+Prose 2, with `code(3)`.
+
+<!-- varies: 4 -->
+```python
+print(5)
+```
+
+- An item.
+
+  ```python
+  print(6)
+  ```
+
+<!-- bench round-trips -->
+| `start(7)` |
+<!-- end -->
+"""
+
+LIMITS = """
+BASE = 1
+OTHER = 2
+USED = BASE * 3
+TYPED: int = 4
+assert USED < 5
+"""
+
 PROGRAM = {
-    "tests/__init__.py": "",
+    "tests/__init__.py": "1",
     "tests/campaign/__init__.py": "",
     "tests/campaign/__main__.py": "from . import helper\ndef later(): from tests.lazy import name",
-    "tests/campaign/helper.py": "from kvserver import limits\nlimits.USED\nrun('-m tests.worker')",
+    "tests/campaign/helper.py": "from kvserver import limits\nlimits.USED\nrun('-m tests.worker', 'examples.app')",
     "tests/campaign/target.bin": "1",
     "tests/campaign/test_short.py": "1",
     "tests/campaign/RESULTS.md": "```\n1\n```",
-    "tests/lazy.py": "import tests.deep",
+    "tests/lazy.py": "'See tests.unrelated.'\nimport tests.deep\nfrom .shared import reader",
     "tests/deep.py": "1",
+    "tests/shared/__init__.py": "1",
+    "tests/shared/reader.py": "Path(__file__).with_name('data.json')",
+    "tests/shared/data.json": "1",
+    "tests/shared/unread.json": "1",
     "tests/worker/__main__.py": "1",
     "tests/unrelated.py": "1",
-    "kvserver/limits.py": "BASE = 1\nOTHER = 2\nUSED = BASE * 3",
-    "page.md": "Prose 1.\n\n```python\nprint(2)\n```\n",
+    "examples/app.py": "1",
+    "kvserver/limits.py": LIMITS,
+    "page.md": PAGE,
 }
+
+
+def is_stale_after_edit(root: Path, step: Step, edited: str, number: str) -> bool:
+    """Write the program, and return whether another number in one of its files changes the step's fingerprint."""
+    for name, text in PROGRAM.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    before = fingerprint_of_step(root, step)
+    assert number in PROGRAM[edited]
+    (root / edited).write_text(PROGRAM[edited].replace(number, "9"))
+    return fingerprint_of_step(root, step) != before
 
 
 @pytest.mark.parametrize(
@@ -311,23 +356,44 @@ PROGRAM = {
         ("tests/campaign/test_short.py", "1", False),
         ("tests/campaign/RESULTS.md", "1", False),
         ("tests/deep.py", "1", True),
+        ("tests/shared/__init__.py", "1", True),
+        ("tests/shared/data.json", "1", True),
+        ("tests/shared/unread.json", "1", False),
         ("tests/worker/__main__.py", "1", True),
         ("tests/unrelated.py", "1", False),
+        ("examples/app.py", "1", True),
         ("kvserver/limits.py", "1", True),
         ("kvserver/limits.py", "2", False),
         ("kvserver/limits.py", "3", True),
-        ("page.md", "1", False),
-        ("page.md", "2", True),
+        ("kvserver/limits.py", "4", False),
+        ("kvserver/limits.py", "5", True),
     ],
 )
 def test_a_step_depends_on_what_its_program_can_execute(root: Path, edited, number, is_repeated) -> None:
-    for name, text in PROGRAM.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
-    campaign = Step("campaign", "", "python -m tests.campaign --seed 7", inputs=("page.md",))
-    before = fingerprint_of_step(root, campaign)
-    (root / edited).write_text(PROGRAM[edited].replace(number, "9"))
-    assert (fingerprint_of_step(root, campaign) != before) == is_repeated
+    campaign = Step("campaign", "", "python -m tests.campaign --seed 7", inputs=())
+    assert is_stale_after_edit(root, campaign, edited, number) == is_repeated
+
+
+@pytest.mark.parametrize("edited", ["tests/deep.py", "tests/__init__.py"])
+def test_a_program_of_one_file_depends_on_itself_and_on_its_package(root: Path, edited: str) -> None:
+    assert is_stale_after_edit(root, Step("campaign", "", "python -m tests.deep", inputs=()), edited, "1")
+
+
+def test_a_step_that_starts_servers_depends_on_limits_that_its_program_does_not_name(root: Path) -> None:
+    campaign = Step("campaign", "", "python -m tests.campaign", inputs=("kvserver",))
+    assert is_stale_after_edit(root, campaign, "kvserver/limits.py", "2")
+
+
+@pytest.mark.parametrize("number", "13456")
+def test_a_suite_depends_on_the_code_headings_and_comments_of_a_page(root: Path, number: str) -> None:
+    assert is_stale_after_edit(root, step("suite", inputs=("page.md",)), "page.md", number)
+
+
+@pytest.mark.parametrize("reads_prose", [False, True])
+def test_only_some_steps_depend_on_prose_and_none_on_measured_tables(root: Path, reads_prose: bool) -> None:
+    suite = step("suite", inputs=("page.md",), reads_prose=reads_prose)
+    assert is_stale_after_edit(root, suite, "page.md", "2") == reads_prose
+    assert not is_stale_after_edit(root, suite, "page.md", "7")
 
 
 # The prompt is escaped, because the project's own doctests would otherwise expect to run this example.
@@ -375,6 +441,22 @@ def test_only_quick_steps_read_docstrings() -> None:
 
 def test_all_other_steps_depend_on_the_recipes() -> None:
     assert {each.name for each in STEPS if {"recipes", "."}.isdisjoint(each.inputs)} == WITHOUT_RECIPES
+
+
+@pytest.mark.parametrize(
+    ("name", "file"),
+    [
+        ("jitter", "tests/campaigns/engine_model/__init__.py"),
+        ("call-counts", "tests/compatibility/released/checkout.py"),
+        ("failover", "tests/compatibility/foreign/clients/go.mod"),
+        ("demo", "Makefile"),
+        ("surface", "CHANGELOG.md"),
+        ("test-slow", ".ci/run"),
+    ],
+)
+def test_a_step_declares_what_it_uses_without_an_import(name: str, file: str) -> None:
+    declared, _imported = files_of_step(ROOT, BY_NAME[name])
+    assert file in declared
 
 
 def test_every_input_exists() -> None:
