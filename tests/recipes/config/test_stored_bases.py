@@ -1,4 +1,4 @@
-"""What the tools report about a base that cannot be used, and about edits that leave a base's entries in effect."""
+"""What the tools report about bases, and about edits that leave a base's entries in effect."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvserver.errors import Code
 from recipes import ConfigStore
 from recipes.config.tools import processes
 from recipes.config.tools.stored_bases import merged_view
-from recipes.errors import ClientError
+from recipes.errors import ClientError, ConfigInvalidError
 from tests.recipes.config.commands import store_schemas
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
@@ -82,3 +82,30 @@ async def test_publish_warns_of_a_surviving_entry_only_if_it_looks_like_a_remova
     await store_schemas(kv, "c", Shop())
     await store.publish({"size": 2, "upstreams": after})
     assert ("common still supplies upstreams.west" in caplog.text) is warns
+
+
+async def test_merged_view_prefers_the_later_base(kv, store):
+    await store_schemas(kv, "c", Shop(), base=["common", "eu"])
+    await kv.put("common", {"size": 2})
+    await kv.put("eu", {"size": 3})
+    assert (await merged_view(store)).document == {"size": 3}
+
+
+async def test_edit_of_a_base_ignores_a_configuration_that_has_moved_to_another_base(kv, caplog):
+    await kv.put("c", {"size": 2})
+    await store_schemas(kv, "c", Shop(), base="common")
+    await store_schemas(kv, "c", Shop(), base="eu")
+    await ConfigStore(kv, "common").update({"size": 3})
+    assert "overrides" not in caplog.text
+    await ConfigStore(kv, "eu").update({"size": 3})
+    assert "c overrides size" in caplog.text
+
+
+async def test_schema_without_a_list_of_bases_is_used_and_a_starting_process_adds_the_list(kv, store):
+    await kv.put("c@schema", Shop.model_json_schema())
+    with pytest.raises(ConfigInvalidError, match="size: should be an integer"):
+        await store.update({"size": "large"})
+    await store.update({"size": 2})
+    assert (await merged_view(store)).bases == []
+    await store_schemas(kv, "c", Shop())
+    assert (await merged_view(store)).bases == ["common"]
