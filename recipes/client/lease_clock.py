@@ -30,6 +30,21 @@ class SessionState(Enum):
     """The lease is gone, or may be. This state is final."""
 
 
+class EarlyLosses:
+    """Tells code that relies on the deadlines of many leased keys when it has to examine those keys again.
+
+    Attributes:
+        latest: Is replaced whenever a session or a leased key of this process is lost before its deadline.
+    """
+
+    latest = object()
+
+    @classmethod
+    def report(cls) -> None:
+        """Report a loss, which must be visible in its session or key already. Safe on any thread."""
+        cls.latest = object()
+
+
 class LeaseClock:
     """The deadline and state of one lease.
 
@@ -82,6 +97,7 @@ class LeaseClock:
             if self.reason is not None:
                 return False
             self.reason = reason
+            EarlyLosses.report()
             return True
 
     def state(self, now: float) -> SessionState:

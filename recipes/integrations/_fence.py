@@ -12,12 +12,15 @@ from typing import TypeAlias
 
 from recipes import HeldLock, HeldLocks, Leadership, sync
 from recipes._runtime.wrapper import Wrapper
-from recipes.errors import SessionLostError
+from recipes.errors import AcquireTimeoutError, SessionLostError
 from recipes.integrations._outbox.rows import digest
 from recipes.locks.exclusive_holds import exclusive_holds
 from recipes.service.handlers.blocking_view import BlockingView, target_of
 
 Fenced: TypeAlias = HeldLock | HeldLocks | Leadership | sync.HeldLock | sync.HeldLocks | sync.Leadership
+
+_LOCK_TIMEOUT_CODES = ("55P03", 1205, 5)
+"""The codes with which PostgreSQL, MariaDB and SQLite report that a wait for a lock has timed out."""
 
 
 def store_tokens(held: Fenced, table: str, store: Callable[[str, int], bool]) -> None:
@@ -25,6 +28,9 @@ def store_tokens(held: Fenced, table: str, store: Callable[[str, int], bool]) ->
 
     Args:
         store: Takes the id of a row and a token. It locks the row, and returns False if the row has a larger token.
+
+    Raises:
+        AcquireTimeoutError: The database's lock timeout expired in ``store``.
     """
     inner = target_of(held) if isinstance(held, BlockingView) else Wrapper.unwrap(held)
     if not (by_name := exclusive_holds(inner)):
@@ -34,7 +40,15 @@ def store_tokens(held: Fenced, table: str, store: Callable[[str, int], bool]) ->
         )
     for name, one in by_name.items():
         one.check()
-        is_newest = store(digest(one.session.client.namespace.hex(), name), one.fencing_token)
+        try:
+            is_newest = store(digest(one.session.client.namespace.hex(), name), one.fencing_token)
+        except Exception as error:
+            if not _is_lock_timeout(error):
+                raise
+            raise AcquireTimeoutError(
+                f"the fence of {name!r} was not passed within the database's lock timeout, because another transaction "
+                "is still open; roll back, and try again"
+            ) from error
         # Check the lock again, because `store` may have waited a long time for the row.
         one.check()
         if not is_newest:
@@ -42,3 +56,11 @@ def store_tokens(held: Fenced, table: str, store: Callable[[str, int], bool]) ->
                 f"a later holder of {name!r} has used the database; if the store was replaced by an empty one instead, "
                 f"stop all holders and run DELETE FROM {table}"
             )
+
+
+def _is_lock_timeout(error: BaseException | None) -> bool:
+    """Return whether an ORM's error, or the driver's error that has caused it, reports a lock timeout."""
+    if error is None:
+        return False
+    codes = [getattr(error, name, None) for name in ("sqlstate", "pgcode", "sqlite_errorcode")]
+    return any(code in _LOCK_TIMEOUT_CODES for code in (*codes, *error.args[:1])) or _is_lock_timeout(error.__cause__)

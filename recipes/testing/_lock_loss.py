@@ -6,8 +6,8 @@ import asyncio
 
 from recipes._runtime.arguments import TimeLimit
 from recipes.client.client import Client
+from recipes.locks.fencing import held_under
 from recipes.locks.keys import PERMITS, queue_prefix
-from recipes.locks.lock_loss import held_under
 
 POLL_SECONDS = 0.01
 

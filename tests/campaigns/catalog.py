@@ -586,6 +586,12 @@ CAMPAIGNS = [
         by_hand=ByHand(hint='ONLY="chaos wagtail"', packages="-e .[servers,fuzz] wagtail"),
     ),
     Step(
+        "sql-parser",
+        "The SQL parser of the locks accepts any text, in linear time",
+        "python -m tests.campaigns.sql_parser",
+        by_hand=ByHand(hint="SEED=7 TEXTS=20000"),
+    ),
+    Step(
         "model",
         "The recipes follow random scripts in virtual time",
         "python -m tests.campaigns.engine_model",

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 from sqlalchemy import NullPool, create_engine, event
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 from recipes.sync import Lock, RWLock, Service
 from recipes.testing import EmbeddedNode
 from tests.docs.guides.reader import sections
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, until
 from tests.tools.pages import CODE, REFERENCE, ROOT
 
 # Django's settings are global, so the site runs in a process of its own.
@@ -125,3 +125,30 @@ def test_lock_of_all_accounts_excludes_the_lock_of_one_in_both_directions(endpoi
         names: dict[str, Any] = {"print": try_both_sides}
         exec(sample(ROOT / "docs/tutorials/locks.md", "lock-all-accounts-or-one"), names)
     assert admitted == [True, False, False, False]
+
+
+def test_locked_handler_can_commit_under_the_guides_hook(endpoint: str, tmp_path: Path) -> None:
+    page = (ROOT / "docs" / "how-to" / "background-tasks.md").read_text(encoding="utf-8")
+    hook = page.partition("## Application context and database sessions")[2].partition("```py\n")[2].partition("```")[0]
+    engine = create_engine(f"sqlite:///{tmp_path}/bank.db", poolclass=NullPool)
+    Base.metadata.create_all(engine)
+    session = scoped_session(sessionmaker(engine))
+    svc = Service("bank", endpoints=endpoint, namespace=f"{tmp_path.name}/")
+    exec(hook, {"svc": svc, "Session": session})
+
+    @svc.task(max_tries=1)
+    def open_account() -> None:
+        session.add(Account(name="ada", balance=0))
+
+    @svc.task(max_tries=1)
+    @svc.locked("locks/ada", timeout=SECONDS_MAX)
+    def deposit() -> None:
+        session.get_one(Account, "ada").balance += 10
+        session.commit()
+
+    with svc:
+        for task in (open_account, deposit):
+            job = task.enqueue()
+            until(lambda task=task, job=job: task.status(job) is None)
+    with session() as reader:
+        assert reader.get_one(Account, "ada").balance == 10

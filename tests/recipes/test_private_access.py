@@ -27,6 +27,9 @@ READERS = {
     "_free_locks": {"locks"},  # This is an attribute of a client.
     "_full_key": {"locks"},  # This is an attribute of a leased key, such as a contender.
     "_is_acknowledged": {"integrations"},  # The inbox reads this attribute of a job or a delivery.
+    "_is_kept": {"jobs", "locks"},  # This is a method of a session.
+    "_kept_keys": {"_core"},  # This is an attribute of a session.
+    "_listeners": {"locks"},  # This is an attribute of a session.
     "_return_signal": {"integrations", "pubsub"},  # The inbox and batches read this attribute of a job or a delivery.
     "_runtime": {"ctl", "integrations", "testing"},  # This is an attribute of a service.
     "_store": {"integrations", "service"},  # This is an attribute of a queue.
@@ -38,6 +41,7 @@ READERS = {
 
 FOREIGN = {
     "_callbacks",
+    "_connections",
     "_deleted",
     "_dirty",
     "_execute",
@@ -46,6 +50,7 @@ FOREIGN = {
     "_missing_",
     "_new",
     "_replace",
+    "_sessions",
     "_transport",
 }
 """Attributes of the standard library, httpx, SQLAlchemy and Tornado whose names a class of ours happens to use too."""

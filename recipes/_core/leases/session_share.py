@@ -19,9 +19,8 @@ from contextlib import contextmanager
 from kvserver.proto.rpc_pb2 import Compare, PutRequest, RequestOp, TxnRequest
 from recipes._core.live_scan import live_scan
 from recipes.client.key_ranges import to_bytes
-from recipes.client.lease_clock import SessionState
+from recipes.client.lease_clock import EarlyLosses, SessionState
 from recipes.client.session import CLOSED, Session, new_lease_id
-from recipes.client.session_internals import kept_keys
 from recipes.client.tracked_lease_id import PendingPuts, TrackedLeaseId
 from recipes.errors import SessionLostError
 
@@ -72,6 +71,9 @@ class SessionShare(Session):
     def _unnamed_lease_id(self) -> int:
         return self._lease_id
 
+    def _is_kept(self, key: str | bytes) -> bool:
+        return self.lease._is_kept(key)
+
     @property
     def state(self) -> SessionState:
         """The state of the lease, unless this share has ended."""
@@ -100,6 +102,7 @@ class SessionShare(Session):
         if not self._reason:
             is_lost = self._bound_to.state is SessionState.LOST
             self._reason = self.loss if is_lost else f"session {self.lease.lease_id:x} is lost: {why}"
+            EarlyLosses.report()
         # Switch to a random lease ID that no server knows, so that later writes fail as they would with a revoked
         # lease.
         self._lease_id = new_lease_id()
@@ -188,12 +191,6 @@ async def write_leased(
 def lease_of(session: Session) -> Session:
     """Return the session whose end deletes a key that is written late: the lease outlives a closed share."""
     return session.lease if isinstance(session, SessionShare) else session
-
-
-def is_kept(session: Session, key: str | bytes) -> bool:
-    """Return whether a release must leave a key in place, because a thread was abandoned while it worked under it."""
-    kept = kept_keys(lease_of(session))
-    return bool(kept) and session.client.namespace + to_bytes(key) in kept
 
 
 @contextmanager

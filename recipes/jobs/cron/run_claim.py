@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from recipes._core.handlers.redelivery import is_store_full
-from recipes._core.leases.session_share import is_kept, lease_of
+from recipes._core.leases.session_share import lease_of
 from recipes._core.leases.session_source import SessionSource
 from recipes.client.cancellation import closing
 from recipes.client.session import Attempts, Session
@@ -134,7 +134,7 @@ class RunClaim:
 
     async def _release(self) -> None:
         try:
-            if lease_of(self.session) is not self.session and not is_kept(self.session, self.key):
+            if lease_of(self.session) is not self.session and not self.session._is_kept(self.key):
                 await self._withdraw()
         finally:
             await self._source.close()

@@ -25,7 +25,7 @@ from recipes._runtime.loggers import get_logger
 from recipes.locks.executor_calls import IsRunning, all_returned, running_calls
 from recipes.locks.fencing import Held
 from recipes.service.handlers.handler_scope import HandlerScope, is_handler_of
-from recipes.service.locks.nested_locks import runs_under, with_callers_locks
+from recipes.service.locks.service_lock import runs_under, with_callers_locks
 
 logger = get_logger("recipes.locks.cancellation")
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from recipes._runtime.serialization import Storable
     from recipes.locks.election import Leader
-    from recipes.locks.lock_loss import OnLost
+    from recipes.locks.fencing import OnLost
     from recipes.sync.client.client import Client
     from recipes.sync.client.session import Session
 

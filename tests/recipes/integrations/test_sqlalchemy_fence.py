@@ -14,8 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_ses
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import recipes
-from recipes import SessionLostError, sync
+from recipes import AcquireTimeoutError, SessionLostError, sync
 from recipes.client.lease_clock import now
+from recipes.errors import http_status
 from recipes.integrations._outbox.tables import MissingTableError
 from recipes.integrations.sqlalchemy import AsyncFence, Fence
 from tests.support.databases import MariaDB, PostgreSQL, async_url
@@ -122,6 +123,36 @@ async def test_async_fence_takes_a_session_or_a_connection(node, namespace, engi
                 with pytest.raises(TypeError, match="use Fence"):
                     await async_fence(Session(), held)
             assert tokens(engine) == [held.fencing_token]
+
+
+LOCK_TIMEOUTS = {
+    "sqlite": "PRAGMA busy_timeout = 1",
+    "postgresql": "SET lock_timeout = '1ms'",
+    "mariadb": "SET innodb_lock_wait_timeout = 0",
+}
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.asyncio
+async def test_lock_timeout_of_the_database_is_a_busy_lock(node, namespace, engine, url, is_async):
+    def try_fence(db, held) -> None:
+        db.execute(text(LOCK_TIMEOUTS[engine.name]))
+        fence(db, held)
+
+    async with recipes.Client(node.endpoint, namespace=namespace, timeout=SECONDS_MAX) as kv:
+        with engine.begin() as earlier:
+            async with recipes.Lock(kv, "a") as held:
+                fence(earlier, held)
+            with pytest.raises(AcquireTimeoutError, match=r"fence of 'a'.*lock timeout") as raised:
+                async with recipes.Lock(kv, "a") as later:
+                    if is_async:
+                        async with create_async_engine(async_url(url), poolclass=NullPool).begin() as db:
+                            await db.run_sync(try_fence, later)
+                    else:
+                        with engine.begin() as db:
+                            try_fence(db, later)
+    assert (http_status(raised.value), isinstance(raised.value.__cause__, DBAPIError)) == (409, True)
+    assert tokens(engine) == [held.fencing_token]
 
 
 def test_what_cannot_be_fenced_is_refused(client, engine):

@@ -27,8 +27,7 @@ from recipes.client.transport.channel import Channel
 from recipes.client.txn import Compare
 from recipes.locks.acquirable import Acquirable
 from recipes.locks.contender import Contender
-from recipes.locks.fencing import Held
-from recipes.locks.lock_loss import HeldObject
+from recipes.locks.fencing import Held, HeldObject
 from recipes.testing import expire_session
 from tests.recipes.cancellation import CancelAt, Moment, at_every_await
 from tests.recipes.conftest import Connect

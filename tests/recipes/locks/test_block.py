@@ -15,8 +15,7 @@ from anyio import to_thread
 
 from recipes import Lock, sync
 from recipes._core.blocking.owner import enclosing_blocks
-from recipes.locks import acquirable
-from recipes.locks.transactions import block, sqlalchemy_hooks
+from recipes.locks.sql import block, seam, sqlalchemy_hooks
 
 pytestmark = pytest.mark.one_server_suffices
 
@@ -42,8 +41,9 @@ async def test_ended_async_block_is_dropped_together_with_its_records(kv):
         (outer,) = enclosing_blocks.get()
         async with Lock(kv, "inner"):
             _, inner = enclosing_blocks.get()
-            inner.observers[Mock] = Mock(uncommitted=lambda: None)
-        assert (enclosing_blocks.get(), inner.observers) == ((outer,), {})
+            inner.record.reads[block.Read("account", 0)] = 7
+        assert (enclosing_blocks.get(), inner.record.reads, outer._children) == ((outer,), {}, set())
+        assert outer.record.first_reads() == {"account": 7}
     assert enclosing_blocks.get() == ()
 
 
@@ -71,29 +71,36 @@ async def test_request_finds_the_block_of_its_pooled_thread_only_until_that_ends
     enclosing_blocks.set(())
     lock = sync.Lock(client, "a")
     await to_thread.run_sync(lock.__enter__)
-    (found,) = block.current_blocks()
-    assert not await asyncio.create_task(to_thread.run_sync(block.current_blocks))
-    assert await to_thread.run_sync(block.current_blocks) == [found]
+    (found,) = block.current_blocks().innermost
+    assert not (await asyncio.create_task(to_thread.run_sync(block.current_blocks))).innermost
+    assert (await to_thread.run_sync(block.current_blocks)).innermost == [found]
     await to_thread.run_sync(lock.__exit__, None, None, None)
-    assert found not in block._pooled
+    assert not any(found in blocks for blocks in block._pooled.values())
 
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("is_imported", [False, True])
-async def test_new_lock_installs_the_hooks_only_if_sqlalchemy_is_imported(kv, monkeypatch, is_imported):
-    monkeypatch.setattr(acquirable, "observe_sqlalchemy", observe := Mock())
-    with monkeypatch.context() as patch:
-        if not is_imported:
-            patch.delitem(sys.modules, "sqlalchemy.engine")
-        Lock(kv, "a")
-    assert observe.called is is_imported
+async def test_block_is_observed_only_if_an_orm_is_imported(kv, monkeypatch, is_imported):
+    enclosing_blocks.set(())
+    monkeypatch.delitem(sys.modules, "django.db", raising=False)
+    if not is_imported:
+        monkeypatch.delitem(sys.modules, "sqlalchemy.engine")
+    async with Lock(kv, "a"):
+        assert bool(enclosing_blocks.get()) is is_imported
+
+
+@pytest.mark.asyncio
+async def test_new_lock_installs_the_hooks(kv, monkeypatch):
+    monkeypatch.setattr(seam, "observe_sqlalchemy", observe := Mock())
+    Lock(kv, "a")
+    assert observe.called
 
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", ["observe_django", "observe_sqlalchemy"])
 async def test_block_installs_the_hooks_of_a_library_imported_after_its_lock_was_created(kv, monkeypatch, name):
     lock = Lock(kv, "a")
-    monkeypatch.setattr(acquirable, name, observe := Mock())
+    monkeypatch.setattr(seam, name, observe := Mock())
     async with lock:
         assert observe.called
 

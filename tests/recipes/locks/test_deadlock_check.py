@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 import pytest
 
 from recipes import AcquireTimeoutError, Lock, SessionLostError
-from recipes.locks import blocked_loop
+from recipes.locks import deadlocks
 from recipes.locks.contender import Contender
 from recipes.locks.declared_semaphore import _Permit
 from recipes.locks.wait_rules import Admission, Permits
@@ -80,11 +80,11 @@ async def test_wait_is_refused_only_behind_another_running_task_of_the_blocked_l
         "collected task": Task(),
         "task of another loop": Task("other"),
     }[holder]
-    monkeypatch.setattr(blocked_loop, "_tasks", WeakKeyDictionary())
-    monkeypatch.setattr(blocked_loop, "_has_warned", True)
-    monkeypatch.setattr(blocked_loop, "on_background_thread", lambda: True)
+    monkeypatch.setattr(deadlocks, "_tasks", WeakKeyDictionary())
+    monkeypatch.setattr(deadlocks, "_has_warned", True)
+    monkeypatch.setattr(deadlocks, "on_background_thread", lambda: True)
     callers = [blocked, task]
-    monkeypatch.setattr(blocked_loop, "blocked_task", lambda: callers[-1])
+    monkeypatch.setattr(deadlocks, "blocked_task", lambda: callers[-1])
     first = Lock(harness.kv, "x", session=harness.session)
     await first.acquire()
     callers.pop()
@@ -99,13 +99,13 @@ async def test_wait_is_refused_only_behind_another_running_task_of_the_blocked_l
 
 async def test_only_the_first_acquire_that_blocks_a_loop_warns(harness: Harness, monkeypatch, caplog) -> None:
     def warnings() -> int:
-        return sum(record.name == blocked_loop.logger.name for record in caplog.records)
+        return sum(record.name == deadlocks.logger.name for record in caplog.records)
 
-    monkeypatch.setattr(blocked_loop, "_has_warned", False)
+    monkeypatch.setattr(deadlocks, "_has_warned", False)
     lock = Lock(harness.kv, "x", session=harness.session)
     async with lock:
         assert warnings() == 0
-    monkeypatch.setattr(blocked_loop, "blocked_task", asyncio.current_task)
+    monkeypatch.setattr(deadlocks, "blocked_task", asyncio.current_task)
     for _ in range(2):
         async with lock:
             assert warnings() == 1

@@ -19,8 +19,7 @@ from recipes import (
 )
 from recipes.client.types import unnamed_leases
 from recipes.locks.contender import Contender
-from recipes.locks.join_txn import JoinTxn, take_uncontended
-from recipes.locks.wait_rules import Exclusive, Permits
+from recipes.locks.wait_rules import Exclusive, JoinTxn, Permits, take_uncontended
 from tests.recipes.locks.harness import (
     HOLDER_WATCH,
     TTL,

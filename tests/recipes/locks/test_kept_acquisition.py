@@ -9,11 +9,12 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, SessionLostError
+from recipes.locks.acquisition import Plan
 from recipes.locks.contender import Contender
-from recipes.locks.transactions import kept_acquisition
-from recipes.locks.transactions import transaction as kept_locks
-from recipes.locks.transactions.kept_acquisition import Caller, KeptAcquisition
-from recipes.locks.transactions.transaction import Transaction
+from recipes.locks.sql import kept_acquisition
+from recipes.locks.sql import transaction as kept_locks
+from recipes.locks.sql.kept_acquisition import Caller, KeptAcquisition
+from recipes.locks.sql.transaction import Transaction
 from tests.support.waiting import eventually, run_ready_tasks
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
@@ -31,9 +32,16 @@ async def transaction(kv) -> AsyncIterator[Transaction]:
 async def take(kv: Client, transaction: Transaction, name: str, *, waits: bool = True) -> KeptAcquisition | None:
     """Begin a lock's block, or return None if the lock is busy."""
     caller = Caller(None, [], [transaction])
-    acquisition = KeptAcquisition(kv, None, TTL, caller=caller, names=[name.encode()], is_exclusive=True, waits=waits)
+    acquisition = KeptAcquisition(kv, None, TTL, caller=caller, names=[name.encode()], is_exclusive=True)
+
+    async def wait(contender: Contender) -> bool:
+        await contender.acquire()
+        return True
+
+    take_turn = wait if waits else Contender.enter_if_free
+    plan = Plan(lambda session: [Contender(kv, name, session, "")], take_turn, waits, timeout=None, spare=False)
     try:
-        is_taken = await acquisition.take(lambda session: [Contender(kv, name, session, "")], None, spare=False)
+        is_taken = await acquisition.take(plan)
     except BaseException:
         await acquisition.abandon()
         raise

@@ -9,8 +9,7 @@ from contextlib import suppress
 import pytest
 
 from recipes import Election, Lock, MultiLock, Semaphore, SessionLostError
-from recipes.locks.fencing import Claim, Held
-from recipes.locks.lock_loss import LossScope
+from recipes.locks.fencing import Claim, Held, LossScope
 from tests.recipes.locks.harness import Harness, result
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]

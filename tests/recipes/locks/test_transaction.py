@@ -9,8 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 from recipes import SessionLostError
-from recipes.locks.transactions import transaction as kept_locks
-from recipes.locks.transactions.transaction import WAIT_SECONDS_MAX, KeptKeys, Transaction
+from recipes.locks.sql import transaction as kept_locks
+from recipes.locks.sql.transaction import WAIT_SECONDS_MAX, KeptKeys, Transaction
 from tests.support.virtual_time import elapsed, in_virtual_time
 
 FIRST_SEARCH = 1

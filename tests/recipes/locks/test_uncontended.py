@@ -10,7 +10,7 @@ import pytest
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes import Client, Lock, Session
 from recipes.client.transport.channel import Channel
-from recipes.locks import join_txn
+from recipes.locks import wait_rules
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect
 
@@ -76,7 +76,7 @@ async def test_optimistic_lock_acquire_recognises_its_key_after_a_lost_response(
         Session(kv, ttl=SECONDS) as session,
     ):
         lock = Lock(kv, NAME, session=session)
-        join_txn.remember_uncontended(kv, f"{NAME}/".encode())
+        wait_rules.remember_uncontended(kv, f"{NAME}/".encode())
         async with observer.watch(NAME, prefix=True) as events:
             proxy.hold_answers()
             acquiring = asyncio.ensure_future(lock.acquire())
@@ -84,23 +84,23 @@ async def test_optimistic_lock_acquire_recognises_its_key_after_a_lost_response(
             proxy.drop()
             proxy.restore()
             held = await asyncio.wait_for(acquiring, SECONDS)
-        assert not join_txn.take_uncontended(kv, f"{NAME}/".encode())
+        assert not wait_rules.take_uncontended(kv, f"{NAME}/".encode())
         assert (held.key, held.fencing_token) == (queued.key, queued.item.create_revision)
         await lock.release()
         assert not await observer.range(NAME, prefix=True)
 
 
 async def test_cache_of_uncontended_lock_names_is_bounded(kv: Client) -> None:
-    prefixes = [b"%d/" % number for number in range(3 * join_txn.REMEMBERED_MAX)]
+    prefixes = [b"%d/" % number for number in range(3 * wait_rules.REMEMBERED_MAX)]
     for prefix in prefixes:
-        join_txn.remember_uncontended(kv, prefix)
-    assert 0 < sum(join_txn.take_uncontended(kv, prefix) for prefix in prefixes) <= join_txn.REMEMBERED_MAX
+        wait_rules.remember_uncontended(kv, prefix)
+    assert 0 < sum(wait_rules.take_uncontended(kv, prefix) for prefix in prefixes) <= wait_rules.REMEMBERED_MAX
 
 
 async def test_cache_of_uncontended_lock_names_starts_over_when_it_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(join_txn, "REMEMBERED_MAX", 2)
+    monkeypatch.setattr(wait_rules, "REMEMBERED_MAX", 2)
     client = Client("127.0.0.1:1")
     for prefix in (b"a/", b"b/", b"c/", b"d/"):
-        join_txn.remember_uncontended(client, prefix)
-    taken = [join_txn.take_uncontended(client, prefix) for prefix in (b"a/", b"b/", b"c/", b"d/", b"d/")]
+        wait_rules.remember_uncontended(client, prefix)
+    taken = [wait_rules.take_uncontended(client, prefix) for prefix in (b"a/", b"b/", b"c/", b"d/", b"d/")]
     assert taken == [False, False, True, True, False]

@@ -388,7 +388,7 @@ class ClassWriter:
             self.module.runtime.add(("typing", "cast"))
             result = f'cast("{turned}", self._wrap({result}))'
         if self.name[1] in KEPT_BY_TRANSACTIONS:
-            self.module.runtime.add(("recipes.locks.transactions.kept_acquisition", "note_transactions"))
+            self.module.runtime.add(("recipes.locks.sql.seam", "note_transactions"))
             text += "        note_transactions(self._inner)\n"
         return (
             f"    def {key}({parameters}) -> {returns}:\n{text}"

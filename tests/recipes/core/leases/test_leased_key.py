@@ -93,7 +93,7 @@ async def test_key_under_a_shared_lease_is_noted_as_one_of_its_user(
 ) -> None:
     attached: list[bytes] = []
     shared = TrackedLeaseId(7, lambda full_key: attached.append(full_key) or 7, PendingPuts())
-    monkeypatch.setattr(leased_key, "unnamed_lease_id", lambda _: shared)
+    monkeypatch.setattr(key.session, "_unnamed_lease_id", lambda: shared)
     other = OwnedKey(key.client, key.session)
     assert attached == [key.client.namespace + other.key]
 

@@ -11,7 +11,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from unittest.mock import Mock
 
 import pytest
@@ -24,14 +24,15 @@ from django.test.utils import CaptureQueriesContext
 
 import recipes
 from recipes import sync
+from recipes._runtime.event_loops.background import background_loop
 from recipes.errors import AcquireTimeoutError, SessionLostError
 from recipes.integrations._outbox.tables import MissingTableError
 from recipes.integrations.django.fence import fence
 from recipes.locks.acquisition import Acquisition
-from recipes.locks.transactions import transaction as kept_locks
-from recipes.locks.transactions.connection_hooks import hooks_of
-from recipes.service.locks import lock_in_transaction
+from recipes.locks.sql import transaction as kept_locks
+from recipes.locks.sql.django_hooks import hooks_of
 from tests.recipes.locks.django_site.bank import add_one, add_one_async, balance_of, open_account, svc
+from tests.support.line_counts import lines_run
 from tests.support.processes import NodeProcess
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
@@ -516,7 +517,7 @@ def test_async_waiter_in_a_transaction_can_time_out_or_be_cancelled(account, nam
 
 
 def test_async_block_that_cannot_ask_its_busy_thread_may_write_only_outside_a_transaction(account, name, monkeypatch):
-    monkeypatch.setattr(lock_in_transaction, "ANSWER_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("recipes.locks.sql.async_to_sync.ANSWER_SECONDS_MAX", 0.05)
 
     async def deposit_while_busy() -> None:
         is_busy, is_locked = threading.Event(), threading.Event()
@@ -582,6 +583,84 @@ def test_question_about_a_function_is_not_among_the_applications_queries(account
     with transaction.atomic(), svc.lock(name), CaptureQueriesContext(connections["default"]) as queries:
         connection.cursor().execute("SELECT cbrt(8)")
     assert len(queries) == 1
+
+
+@pytest.mark.parametrize(
+    ("body", "keys"), [("STABLE LANGUAGE sql AS 'SELECT 1'", 0), ("LANGUAGE sql AS 'SELECT 1'", 1)]
+)
+def test_question_about_a_function_does_not_break_set_transaction(account, name, body, keys):
+    cursor = connection.cursor()
+    cursor.execute(f"CREATE FUNCTION f{account}() RETURNS int {body}")
+    with transaction.atomic():
+        with svc.lock(name):
+            cursor.execute(f"SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SELECT f{account}()")
+        assert keys_of(name) == keys
+        assert cursor.execute("SHOW transaction_isolation").fetchone() == ("serializable",)
+
+
+def test_function_that_is_not_committed_yet_keeps_the_lock(account, name):
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute(f"CREATE FUNCTION f{account}() RETURNS int LANGUAGE sql AS 'SELECT 1'")
+        with svc.lock(name):
+            cursor.execute(f"SELECT f{account}()")
+        assert keys_of(name) == 1
+
+
+def test_work_of_the_hooks_does_not_grow_with_the_open_locks_of_a_transaction(account, name):
+    def lock_and_write(stack: ExitStack, number: int) -> None:
+        stack.enter_context(sync.Lock(kv, f"{name}/{number}", ttl=600))
+        add_one(account)
+
+    def lines(count: int) -> int:
+        with transaction.atomic(), ExitStack() as stack:
+            for number in range(count):
+                lock_and_write(stack, number)
+            with lines_run("recipes/locks/sql", on_loop=background_loop()) as counted, ExitStack() as last:
+                lock_and_write(last, count)
+        return counted.total
+
+    assert lines(40) < 1.2 * lines(2)
+
+
+@pytest.mark.parametrize("way", ["text", "driver", "text, and writes again"])
+def test_block_whose_write_is_committed_without_django_may_end(account, name, way):
+    expected = pytest.raises(RuntimeError, match="ended before the commit") if "again" in way else nullcontext()
+    with expected, ExitStack() as stack, svc.lock(name):
+        stack.enter_context(transaction.atomic())
+        add_one(account)
+        if way == "driver":
+            connection.connection.commit()
+        else:
+            connection.cursor().execute("COMMIT")
+        (add_one if "again" in way else balance_of)(account)
+    assert balance_of(account) == 1
+
+
+def test_connection_that_another_thread_has_opened_before_the_hooks_is_watched(account):
+    program = f"""
+import asyncio, django, pytest, recipes
+from concurrent.futures import ThreadPoolExecutor
+from django.conf import settings
+
+lock = recipes.Lock(recipes.Client.from_env(), "locks/{account}")
+settings.configure(DATABASES={{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}}})
+django.setup()
+from django.db import connection, transaction
+
+def write():
+    transaction.set_autocommit(False)
+    connection.cursor().execute("INSERT INTO log VALUES (1)")
+
+async def main():
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    await asyncio.to_thread(lambda: connection.cursor().execute("CREATE TABLE log (n)"))
+    with pytest.raises(RuntimeError, match="ended before the commit"):
+        async with lock:
+            await asyncio.to_thread(write)
+
+asyncio.run(main())
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 @pytest.fixture
@@ -692,6 +771,17 @@ def test_fence_needs_its_table_and_a_transaction_and_rejects_an_earlier_token(ac
             add_one(account)
         with svc.lock(name) as held:
             fence(held)
+
+
+def test_lock_timeout_of_the_database_at_the_fence_is_a_busy_lock(account, name):
+    call_command("migrate", verbosity=0)
+    limit = "PRAGMA busy_timeout = 1" if connection.vendor == "sqlite" else "SET lock_timeout = '1ms'"
+    with svc.lock(name) as held, closing(connections["other"]), transaction.atomic():
+        fence(held)
+        connections["other"].cursor().execute(limit)
+        with pytest.raises(AcquireTimeoutError, match="lock timeout") as raised, transaction.atomic("other"):
+            fence(held, using="other")
+    assert isinstance(raised.value.__cause__, OperationalError)
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from recipes import AcquireTimeoutError, Client, Lock, sync
-from recipes.locks import blocked_loop
+from recipes.locks import deadlocks
 from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.asyncio
@@ -19,7 +19,7 @@ WARNING = "was used in async code"
 
 @pytest.fixture(autouse=True)
 def no_earlier_warning(monkeypatch):
-    monkeypatch.setattr(blocked_loop, "_has_warned", False)
+    monkeypatch.setattr(deadlocks, "_has_warned", False)
 
 
 async def hold_together(*locks):

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
+from http import HTTPStatus
 from types import SimpleNamespace
+from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import attrs
 import pytest
+from pydantic import BaseModel
 
 from recipes import Service, sync
-from recipes.service.locks import lock_name
+from recipes.service.locks import lock_name, service_lock
 from recipes.service.recipe_use import RecipeUse
 
 Plan = Enum("Plan", {"FREE": "free"}, type=str)
@@ -21,7 +26,7 @@ NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
 
 def warnings_in(caplog) -> list[str]:
-    return [record.getMessage() for record in caplog.records if record.name == lock_name.logger.name]
+    return [record.getMessage() for record in caplog.records if record.name.startswith("recipes.service.locks.")]
 
 
 def name_of(held) -> str:
@@ -62,7 +67,7 @@ def test_encoded_value_is_reported_once_with_a_call_that_takes_the_same_lock(mak
 
 def test_placeholder_without_values_stays_in_the_name_with_one_warning(make, caplog):
     # Clear the cache, because a process warns only once for each name.
-    lock_name._warn_of_placeholder.cache_clear()
+    service_lock._warn_of_placeholder.cache_clear()
     svc = make(sync.Service)
     for name in ("forgotten/{id}", "forgotten/{id}", '{"json": 1}', "set/{1, 2}"):
         with svc.lock(name) as held:
@@ -138,3 +143,50 @@ def test_template_is_granted_for_all_values():
     svc = Service("shop")
     svc.lock("repos/{repo}", repo="api")
     assert RecipeUse("lock", "repos/{repo}") in svc._runtime.uses
+
+
+@dataclass(frozen=True)
+class Request:
+    part: object
+
+
+class Model(BaseModel, frozen=True):
+    part: Any
+
+
+@attrs.frozen
+class Slotted:
+    part: object
+
+
+@dataclass(frozen=True)
+class NamedById:
+    id: int
+    part: object
+
+    def __str__(self) -> str:
+        return str(self.id)
+
+
+HOLDERS = [Request, lambda part: Model(part=part), Slotted, lambda part: Request((1, Model(part=[part])))]
+
+
+@pytest.mark.parametrize("holder", [*HOLDERS, lambda part: [NamedById(1, part)]])
+@pytest.mark.parametrize("part", [frozenset("ab"), Decimal("1.50"), {"a": 1}])
+def test_object_whose_text_shows_an_ambiguous_field_is_refused_unless_its_name_is_kept(holder, part):
+    value = holder(part)
+    with pytest.raises(TypeError, match="can name different locks; use an attribute"):
+        lock_name.fill_template("locks/{value}", {"value": value})
+    assert lock_name.fill_template("locks/{value!s}", {"value": value}) == f"locks/{value}"
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("part", [1.5, "a", None, HTTPStatus.OK, datetime(2027, 1, 1, tzinfo=UTC)])
+def test_object_with_unambiguous_fields_keeps_its_name(holder, part):
+    assert lock_name.fill_template("locks/{value}", {"value": holder(part)}) == f"locks/{holder(part)}"
+
+
+def test_field_that_the_text_does_not_show_and_a_cycle_are_accepted():
+    cycle = Request([])
+    cycle.part.append(cycle)
+    assert lock_name.fill_template("{a}-{b}", {"a": NamedById(7, {"x"}), "b": cycle}) == "7-Request(part=[...])"

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from recipes import AcquireTimeoutError, Client, HeldLock, Lock, Service, SessionLostError, sync
-from recipes.service.locks.nested_locks import LockedCall
+from recipes.service.locks.service_lock import LockedCall
 from tests.support.waiting import eventually
 
 
@@ -65,8 +65,8 @@ def test_nested_blocking_locked_call_reenters_only_on_the_same_thread(make):
 async def test_asyncio_task_started_by_a_lock_holder_waits_for_the_lock_and_warns(
     make, kv: Client, caplog, monkeypatch
 ):
-    monkeypatch.setattr("recipes.locks.acquisition.LONG_WAIT_SECONDS", 0)
-    monkeypatch.setattr("recipes.locks.acquisition.OVERDUE_SECONDS", 0)
+    monkeypatch.setattr("recipes.locks.deadlocks.LONG_WAIT_SECONDS", 0)
+    monkeypatch.setattr("recipes.locks.deadlocks.OVERDUE_SECONDS", 0)
     svc, events = make(), []
 
     @svc.locked("orders/7")
@@ -135,8 +135,8 @@ async def test_nested_locked_call_raises_if_its_callers_lock_was_lost(make, kv: 
 def test_a_forked_child_does_not_hold_its_parents_locks():
     lock = {"label": "refund", "service": None, "keyspace": None, "name": "orders/7", "limit": 1}
     context = contextvars.Context()
-    context.run(LockedCall(**lock, pid=os.getppid()).begin, object())
-    assert context.run(LockedCall(**lock).reenter) is None
+    context.run(LockedCall(**lock, is_blocking=True, pid=os.getppid()).begin, object())
+    assert context.run(LockedCall(**lock, is_blocking=True).reenter) is None
 
 
 @pytest.mark.asyncio

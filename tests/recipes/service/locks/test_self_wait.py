@@ -13,7 +13,7 @@ import pytest
 
 import recipes
 from recipes import Client, Lock, MultiLock, RWLock, Semaphore, SessionLostError, sync
-from recipes.locks import acquirable, acquisition, self_wait
+from recipes.locks import deadlocks
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -61,7 +61,7 @@ def lock_of(kind: str, library, svc, name: str):
 @pytest.fixture
 def long_wait(monkeypatch, caplog):
     """Check each wait immediately, and end it. ``with long_wait(text):`` expects one, with that warning or none."""
-    check = acquirable.warn_if_waiting_for_itself
+    check = deadlocks.warn_if_waiting_for_itself
 
     def check_and_end(what, caller, waiter):
         check(what, caller, waiter)
@@ -75,10 +75,10 @@ def long_wait(monkeypatch, caplog):
     def expect(text: str | None, *, is_repeat: bool = False):
         caplog.clear()
         if not is_repeat:
-            monkeypatch.setattr(self_wait, "_warned", set())
+            monkeypatch.setattr(deadlocks, "_warned", set())
         with monkeypatch.context() as patch:
-            patch.setattr(acquisition, "LONG_WAIT_SECONDS", 0)
-            patch.setattr(acquirable, "warn_if_waiting_for_itself", check_and_end)
+            patch.setattr(deadlocks, "LONG_WAIT_SECONDS", 0)
+            patch.setattr(deadlocks, "warn_if_waiting_for_itself", check_and_end)
             with pytest.raises(SessionLostError, match="the test has ended the wait"):
                 yield
         warnings = [message for message in caplog.messages if "the caller is waiting" in message]
@@ -244,16 +244,16 @@ async def test_wait_for_the_holder_that_started_the_task_warns_once_for_each_dec
 @pytest.mark.asyncio
 async def test_follow_up_task_warns_only_once_it_is_overdue(make, monkeypatch, caplog):
     checks = []
-    check = acquirable.warn_if_waiting_for_itself
+    check = deadlocks.warn_if_waiting_for_itself
 
     def record(*args, **options):
         check(*args, **options)
         checks.append(STARTER in caplog.text)
 
-    monkeypatch.setattr(acquirable, "warn_if_waiting_for_itself", record)
-    monkeypatch.setattr(self_wait, "_warned", set())
-    monkeypatch.setattr(acquisition, "LONG_WAIT_SECONDS", 0)
-    monkeypatch.setattr(acquisition, "OVERDUE_SECONDS", 0)
+    monkeypatch.setattr(deadlocks, "warn_if_waiting_for_itself", record)
+    monkeypatch.setattr(deadlocks, "_warned", set())
+    monkeypatch.setattr(deadlocks, "LONG_WAIT_SECONDS", 0)
+    monkeypatch.setattr(deadlocks, "OVERDUE_SECONDS", 0)
     svc = make()
     async with svc.lock("x"):
         follow_up = asyncio.create_task(enter(svc.lock("x")))
@@ -265,13 +265,21 @@ async def test_follow_up_task_warns_only_once_it_is_overdue(make, monkeypatch, c
 
 @pytest.mark.asyncio
 async def test_wait_that_ends_early_cancels_its_check(kv: Client, monkeypatch):
-    monkeypatch.setattr(acquisition, "LONG_WAIT_SECONDS", 600)
+    monkeypatch.setattr(deadlocks, "LONG_WAIT_SECONDS", 600)
+    loop, timers = asyncio.get_running_loop(), {}
+    call_later = loop.call_later
+
+    def note_timer(seconds, *arguments, **options):
+        timers[seconds] = call_later(seconds, *arguments, **options)
+        return timers[seconds]
+
+    monkeypatch.setattr(loop, "call_later", note_timer)
     lock = Lock(kv, "x")
     async with lock:
         waiter = asyncio.create_task(lock.acquire())
-        await eventually(lock.waiters)
+        await eventually(lambda: 600 in timers)
     await waiter
-    assert lock._holdings[0].acquisition._timer.cancelled()
+    assert timers[600].cancelled()
     await lock.release()
 
 

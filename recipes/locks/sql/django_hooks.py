@@ -7,19 +7,22 @@ once a lock is involved, those that end its transaction. It does not modify any 
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import sys
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import cache, partial
 from typing import Any
 
 from recipes._core.blocking.blocking_call import call, finish
 from recipes._runtime.django_connections import awaits_commit, used_connections
 from recipes.errors import SessionLostError
-from recipes.locks.transactions.block import Block, current_blocks
-from recipes.locks.transactions.sql_text import parse
-from recipes.locks.transactions.transaction import Transaction
+from recipes.locks.sql.block import Block, Enclosure, Record, Worker, current_blocks
+from recipes.locks.sql.database import is_idle, may_write
+from recipes.locks.sql.statement import Statement, parse
+from recipes.locks.sql.transaction import Transaction
 
 _ATTRIBUTE = "_recipes_lock_hooks"
 
@@ -32,7 +35,7 @@ _SQLITE_BUSY = 5
 
 
 def observe_django() -> None:
-    """Watch the connections that are opened from now on, if the process has imported Django's ORM."""
+    """Watch all present and future connections, if the process has imported Django's ORM."""
     if "django.db" in sys.modules:
         _listen()
 
@@ -42,10 +45,22 @@ def _listen() -> None:
     from django.db.backends.signals import connection_created
 
     connection_created.connect(_watch)
+    # Django has no list of the connections that other threads have opened already, and an async block's queries may run
+    # on any of those threads. So ask the garbage collector, once, for the objects that refer to a connection's class.
+    base = getattr(sys.modules.get("django.db.backends.base.base"), "BaseDatabaseWrapper", None)
+    if base is not None and (classes := _subclasses(base)):
+        for found in gc.get_referrers(*classes):
+            if type(found) in classes and vars(found).get("connection") is not None:
+                _watch(found)
+
+
+def _subclasses(base: type) -> list[type]:
+    children: list[type] = base.__subclasses__()
+    return [one for child in children for one in (child, *_subclasses(child))]
 
 
 def watch_own_connections() -> None:
-    """Watch the current thread's connections, which may have been opened before :func:`observe_django`."""
+    """Watch the current thread's connections, which :func:`observe_django` does not find after ``gc.freeze()``."""
     for connection in used_connections():
         _watch(connection)
 
@@ -104,7 +119,7 @@ def _before_statement(connection: Any, sql: object) -> None:
     """Check and record a statement that runs in a lock's block. This is a hot path: every statement runs it."""
     blocks = current_blocks()
     hooks: ConnectionHooks | None = getattr(connection, _ATTRIBUTE, None)
-    if blocks or (hooks is not None and hooks.is_needed):
+    if blocks.innermost or blocks.lost or (hooks is not None and hooks.is_needed):
         hooks_of(connection).before_statement(sql, blocks)
 
 
@@ -116,19 +131,20 @@ def hooks_of(connection: Any) -> ConnectionHooks:
     return hooks
 
 
-class _Observer:
-    """Tracks a block's uncommitted writes in transactions that do not keep the block's lock.
+class _Writes:
+    """The writes under locks in one transaction. A block must not end before their commit, unless its lock is kept.
 
     Attributes:
-        workers: The task or thread that wrote, by connection.
+        worker: The task or thread of the latest write.
     """
 
-    def __init__(self, block: Block) -> None:
-        self._block = block
-        self.workers: dict[ConnectionHooks, object] = {}
+    def __init__(self, hooks: ConnectionHooks) -> None:
+        self._hooks = hooks
+        self.worker = Worker()
 
-    def uncommitted(self) -> str | None:
-        if not any(map(self._block.has_waited_for, list(self.workers.values()))):
+    def uncommitted(self, block: Block, record: Record) -> str | None:
+        """See :class:`~recipes.locks.sql.block.Work`."""
+        if not self._hooks.is_unprotected(self, block) or not block.has_waited_for(self.worker):
             return None
         return (
             "its block has written in a Django transaction that cannot keep this lock; begin and commit the "
@@ -147,7 +163,7 @@ class ConnectionHooks:
         self.refusals: dict[object, str] = {}
         self._connection = connection
         self._transaction: Transaction | None = None
-        self._observers: set[_Observer] = set()
+        self._writes: _Writes | None = None
         self._has_written = False
         _watch(connection)
         connection.rollback = partial(self._end, connection.rollback)
@@ -173,41 +189,55 @@ class ConnectionHooks:
         transaction = self._transaction
         return transaction if transaction is not None and transaction.pid == os.getpid() else None
 
-    def before_statement(self, sql: object, blocks: Sequence[Block]) -> None:
+    def is_unprotected(self, writes: _Writes, block: Block) -> bool:
+        """Return whether some writes are uncommitted, and their transaction does not keep a block's lock."""
+        transaction = self._current()
+        is_kept = transaction is not None and block.acquisition in transaction.blocks
+        return writes is self._writes and not is_kept and not is_idle(self._connection.connection)
+
+    def before_statement(self, sql: object, blocks: Enclosure) -> None:
         """Raise if a statement is a write that is not allowed, and otherwise record it."""
-        for block in blocks:
+        for block in blocks.innermost:
             block.note_statement()
-        refusal = _refusal_of(blocks) or next(map(SessionLostError, self.refusals.copy().values()), None)
-        is_in_transaction = awaits_commit(self._connection)
-        if (refusal is None and not is_in_transaction) or not self._may_write(sql):
+        refusal = _refusal_of(blocks.lost) or next(map(SessionLostError, self.refusals.copy().values()), None)
+        if refusal is None and not awaits_commit(self._connection):
+            return
+        statement = parse(sql, self._connection.vendor)
+        # Django does not see a commit by the driver, or by a statement.
+        if self._writes is not None and is_idle(self._connection.connection):
+            self._writes = None
+        if not self._may_write(statement):
             return
         if refusal is not None:
             raise refusal
         self._has_written = True
-        keeping: Collection[object] = ()
         if (transaction := self._current()) is not None:
             transaction.note_write()
-            keeping = transaction.blocks
-        for block in blocks:
-            if block.acquisition not in keeping:
-                observer = block.observers.setdefault(_Observer, _Observer(block))
-                observer.workers[self] = block.worker()
-                self._observers.add(observer)
+        if statement.commits:
+            self._writes = None
+            return
+        for block in blocks.innermost:
+            self._writes = self._writes or _Writes(self)
+            self._writes.worker = Worker()
+            block.record.work.setdefault(self._writes, set())
 
-    def _may_write(self, sql: object) -> bool:
+    def _may_write(self, statement: Statement) -> bool:
         connection = self._connection
-        statement = parse(sql)
         # Do not ask the database about functions if the transaction is broken or closed. That query would fail, and
         # Django rejects the statement anyway.
         if connection.needs_rollback or connection.connection is None:
             return statement.is_write
         with connection.wrap_database_errors:
-            return statement.may_write(connection.vendor, connection.alias, connection.connection.cursor)
+            return may_write(statement, connection.vendor, connection.alias, connection.connection, self._connect)
+
+    def _connect(self) -> closing[Any]:
+        """Open a connection of the driver, outside Django's pool and without its signals."""
+        return closing(self._connection.Database.connect(**self._connection.get_connection_params()))
 
     def _commit(self, commit: Callable[[], None], rollback: Callable[[], None]) -> None:
         transaction = self._current()
         try:
-            if (refusal := _refusal_of(current_blocks())) is not None:
+            if (refusal := _refusal_of(current_blocks().lost)) is not None:
                 raise refusal
             if transaction is not None and transaction.has_locks:
                 call(transaction.begin_commit)
@@ -253,8 +283,7 @@ class ConnectionHooks:
             end()
         finally:
             self._has_written = False
-            while self._observers:
-                self._observers.pop().workers.pop(self, None)
+            self._writes = None
             # Keep the `Transaction` object if a lock's block is still open, because that block continues in the
             # connection's next transaction.
             if transaction is None or not transaction.holders:
@@ -267,7 +296,3 @@ class ConnectionHooks:
 def _refusal_of(blocks: Sequence[Block]) -> SessionLostError | None:
     stopped = (block for block in blocks if block.stops_caller() and not block.is_failure(sys.exception()))
     return next(map(Block.refusal, stopped), None)
-
-
-# Install the hooks at import, because a connection that another thread has already opened cannot be found later.
-observe_django()

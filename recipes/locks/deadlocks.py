@@ -1,8 +1,12 @@
-"""Warns of a caller that waits for a lock because of one that it holds itself.
+"""Detects the two ways in which a process can wait for a lock that it holds itself.
 
-Every lock and semaphore records its keys under their owner, which is a task or a thread. A wait that has lasted for a
-while is compared with the waiter's own keys, and with those under which its task or thread was started. That needs no
-request.
+**A blocking lock on an event loop's thread.** While it waits, no task of that loop runs. If one of them holds the lock,
+or is ahead in its queue, the wait never ends, so it raises an error. For this, each acquisition by an asyncio task is
+recorded, whether it is blocking or not.
+
+**A caller that waits because of a lock of its own.** Every lock and semaphore records its keys under their owner, which
+is a task or a thread. A wait that has lasted for a while is compared with the waiter's own keys, and with those under
+which its task or thread was started. That needs no request.
 
 This is a warning and not an error, because such a wait can end:
 
@@ -24,25 +28,114 @@ import asyncio
 import re
 import threading
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
 
 from recipes._core.blocking.owner import blocking_caller, context_mark, is_running
 from recipes._core.blocking.pooled_caller import pooled_caller_of
 from recipes._core.stop_signal import current_stop
+from recipes._runtime.event_loops.background import on_background_thread
+from recipes._runtime.event_loops.write_order import blocking_call
 from recipes._runtime.loggers import get_logger
-from recipes.locks.blocked_loop import task_of
+from recipes.errors import AcquireTimeoutError
 from recipes.locks.contender import Contender
+from recipes.locks.fencing import Held
 
 logger = get_logger(__name__)
+
+LONG_WAIT_SECONDS = 1.0
+"""How long a contender waits in its queue before it is checked for a wait for itself."""
+
+OVERDUE_SECONDS = 60.0
+"""How much later it is checked again, when its wait is too long even for a follow-up task."""
 
 WARNINGS_MAX = 256
 """Bounds the warnings of a program whose lock names begin with a value."""
 
 declared_as: ContextVar[str | None] = ContextVar("recipes_lock_declaration", default=None)
 """Identifies the locked function or the template for which a service is acquiring a lock."""
+
+
+# A blocking lock on an event loop's thread
+
+_REMEDY = "use `async with` and the classes of recipes instead of recipes.sync, or move the code to a thread"
+
+_tasks: WeakKeyDictionary[Contender, ref[asyncio.Future[Any]]] = WeakKeyDictionary()
+"""The task of the application for which each contender has joined its queue. It may have left since."""
+
+_has_warned = False
+
+
+def blocked_task() -> asyncio.Task[Any] | None:
+    """Return the task that is blocked, together with its loop, in the call that the current coroutine serves."""
+    call = blocking_call.get()
+    task = None if call is None else call.blocked_task
+    return task if task is not None and on_background_thread() else None
+
+
+def record_contender(contender: Contender) -> None:
+    """Record the task, if there is one, for which a contender is about to join its queue."""
+    is_blocking = blocking_call.get() is not None and on_background_thread()
+    task = blocked_task() if is_blocking else asyncio.current_task()
+    if task is not None:
+        _tasks[contender] = ref(task)
+
+
+def record_future(held: Held, future: object) -> None:
+    """Record that a lock is held until a future is done. That of asyncio needs its loop, just as a task does."""
+    contender = cast(Contender, held._contender)
+    contender.is_in_block = False
+    if isinstance(future, asyncio.Future):
+        _tasks[contender] = ref(future)
+
+
+def task_of(contender: Contender) -> ref[asyncio.Future[Any]] | None:
+    """Return the application's task for which a contender has joined its queue, if there is one."""
+    return _tasks.get(contender)
+
+
+def warn_if_loop_is_blocked(what: str) -> None:
+    """Warn, once per process, if the acquisition that the current coroutine serves blocks an event loop."""
+    global _has_warned
+    if not _has_warned and blocked_task() is not None:
+        _has_warned = True
+        logger.warning(
+            "blocking %s was used in async code, where waiting for it stops the event loop; %s", what, _REMEDY
+        )
+
+
+async def refuse_deadlock(what: str, contender: Contender, *, has_timeout: bool) -> None:
+    """Raise if a contender would wait for another task of the event loop that it blocks.
+
+    Raises:
+        AcquireTimeoutError: The wait has a timeout, which would certainly expire.
+        RuntimeError: It has none.
+    """
+    task = blocked_task()
+    if task is None or not await contender.is_blocked_by(_keys_of_other_tasks(task)):
+        return
+    cause = f"blocking {what} would wait for another task of the event loop that it blocks; {_REMEDY}"
+    raise AcquireTimeoutError(cause) if has_timeout else RuntimeError(cause)
+
+
+def _keys_of_other_tasks(task: asyncio.Task[Any]) -> set[bytes]:
+    keys = set()
+    # `keyrefs` returns a copy, which is needed because other threads add to the dict.
+    for reference in _tasks.keyrefs():
+        contender = reference()
+        other = None if contender is None else _tasks[contender]()
+        if contender is None or other is None or other is task:
+            continue
+        if other.get_loop() is task.get_loop() and not other.done():
+            keys.add(contender._full_key)
+    return keys
+
+
+# A caller that waits because of a lock of its own
 
 
 @dataclass(slots=True)
@@ -132,6 +225,25 @@ def started_under(contender: Contender, context: Context) -> bool:
     """Return whether a context belongs to code that was started while the contender's lock was held."""
     holds = ((holder.holds.get(ref(contender)), acquisitions) for holder, acquisitions in context.get(_enclosing, ()))
     return any(hold is not None and hold.number <= acquisitions for hold, acquisitions in holds)
+
+
+@contextmanager
+def checking_for_self_wait(what: str, caller: object, waiter: Contender) -> Iterator[None]:
+    """Call :func:`warn_if_waiting_for_itself` if the body, in which a contender waits, takes long."""
+    loop = asyncio.get_running_loop()
+    warn = partial(warn_if_waiting_for_itself, what, caller, waiter)
+    timer: asyncio.TimerHandle
+
+    def check() -> None:
+        nonlocal timer
+        timer = loop.call_later(OVERDUE_SECONDS, partial(warn, is_overdue=True))
+        warn()
+
+    timer = loop.call_later(LONG_WAIT_SECONDS, check)
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def warn_if_waiting_for_itself(what: str, caller: object, waiter: Contender, *, is_overdue: bool = False) -> None:

@@ -8,7 +8,6 @@ queues of both locks, and holds the outer lock once it is the oldest key in that
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -23,12 +22,12 @@ from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Session
 from recipes.errors import SessionLostError
-from recipes.locks.acquisition import Acquisition, Contenders
+from recipes.locks.acquisition import Acquisition, Plan
 from recipes.locks.contender import Contender
 from recipes.locks.keys import queue_prefix
 from recipes.locks.leased_range import oldest_leased
-from recipes.locks.transactions.connection_hooks import hooks_of
-from recipes.locks.transactions.transaction import (
+from recipes.locks.sql.django_hooks import hooks_of
+from recipes.locks.sql.transaction import (
     KeptKey,
     KeptKeys,
     LockId,
@@ -63,12 +62,6 @@ django_caller: ContextVar[Caller | None] = ContextVar("recipes_django_caller", d
 """Passes the calling thread's ``Caller`` to the acquisition on the background loop."""
 
 
-def note_transactions(lock: object) -> None:
-    """Record the calling thread's transactions for a blocking acquisition. Call this just before acquiring."""
-    if "django.db" in sys.modules:
-        django_caller.set(Caller.on_this_thread(lock))
-
-
 class KeptAcquisition(Acquisition):
     """An acquisition for a blocking caller that uses Django.
 
@@ -87,14 +80,12 @@ class KeptAcquisition(Acquisition):
         caller: Caller,
         names: Sequence[bytes],
         is_exclusive: bool,
-        **options: Any,
     ) -> None:
-        super().__init__(client, shared, ttl, **options)
-        self.has_written_in: set[Transaction] = set()
+        super().__init__(client, shared, ttl)
         self.marker: Contender | None = None
         self._caller = caller
-        self._locks = [LockId.of(client, name) for name in names]
-        self._is_exclusive = is_exclusive
+        self.locks: Sequence[LockId] = [LockId.of(client, name) for name in names]
+        self.is_exclusive = is_exclusive
         self._reused: dict[LockId, KeptKey] = {}
         self._turns: list[asyncio.Lock] = []
         self._interruption: asyncio.Timeout | None = None
@@ -104,36 +95,33 @@ class KeptAcquisition(Acquisition):
     @property
     def holders(self) -> Sequence[Contender]:
         own = iter(self.contenders)
-        return [self._reused[lock].contender if lock in self._reused else next(own) for lock in self._locks]
-
-    def excludes(self, lock: LockId) -> bool:
-        """See :class:`~recipes.locks.transactions.transaction.Holder`."""
-        return self._is_exclusive and any(lock in own.with_parents() for own in self._locks)
+        return [self._reused[lock].contender if lock in self._reused else next(own) for lock in self.locks]
 
     def interrupt(self) -> None:
-        """See :class:`~recipes.locks.transactions.transaction.Holder`."""
+        """See :class:`~recipes.locks.sql.transaction.Holder`."""
         if self._interruption is not None and not self._interruption.expired():
             self._interruption.reschedule(0)
 
     def refuse(self, reason: str) -> None:
-        """See :class:`~recipes.locks.transactions.transaction.Holder`."""
+        """See :class:`~recipes.locks.sql.transaction.Holder`."""
         self._refusal = reason
         self.interrupt()
 
     def reconsider(self) -> None:
-        """See :class:`~recipes.locks.transactions.transaction.Holder`."""
-        if any(self._own_key(lock) for lock in self._locks if lock not in self._reused):
+        """See :class:`~recipes.locks.sql.transaction.Holder`."""
+        if any(self._own_key(lock) for lock in self.locks if lock not in self._reused):
             self.interrupt()
 
     def _own_key(self, lock: LockId) -> KeptKey | None:
         return next(filter(None, (transaction.kept_key(lock) for transaction in self._caller.transactions)), None)
 
-    async def take(self, new_contenders: Contenders, timeout: float | None, *, spare: bool) -> bool:
+    async def take(self, plan: Plan) -> bool:
         for transaction in self._caller.transactions:
             transaction.holders.add(self)
+            transaction.waiters.add(self)
             active.add(self)
             self._join_shared_lease(transaction)
-        while (is_taken := await self._attempt(new_contenders, timeout, spare=spare)) is None:
+        while (is_taken := await self._attempt(plan)) is None:
             if self._refusal:
                 raise SessionLostError(self._refusal)
             self._drop_reused()
@@ -144,23 +132,24 @@ class KeptAcquisition(Acquisition):
         for key in self._reused.values():
             key.keys.blocks.add(self)
         for transaction in self._caller.transactions:
-            transaction.blocks.add(self)
+            transaction.begin_block(self)
         return True
 
-    async def _attempt(self, new_contenders: Contenders, timeout: float | None, *, spare: bool) -> bool | None:
+    async def _attempt(self, plan: Plan) -> bool | None:
         """Acquire the locks as ``take`` does, or return None if the acquisition must start over."""
         for transaction in self._caller.transactions:
             transaction.check()
         local_waiters.add(self)
         try:
             async with asyncio.timeout(None) as self._interruption:
-                if not await self._reuse_kept_keys():
+                if not await self._reuse_kept_keys(waits=plan.waits):
                     return False
-                if len(self._reused) == len(self._locks):
+                if len(self._reused) == len(self.locks):
                     self._own = None
-                    self.session = self._reused[self._locks[0]].contender.session
+                    self.session = self._reused[self.locks[0]].contender.session
                     return True
-                return await super().take(lambda session: self._missing(new_contenders(session)), timeout, spare=spare)
+                missing = plan._replace(contenders=lambda session: self._missing(plan.contenders(session)))
+                return await super().take(missing)
         except TimeoutError:
             if self._interruption is None or not self._interruption.expired():
                 raise
@@ -170,33 +159,34 @@ class KeptAcquisition(Acquisition):
             local_waiters.remove(self)
 
     def _missing(self, contenders: Sequence[Contender]) -> list[Contender]:
-        return [contender for lock, contender in zip(self._locks, contenders, strict=True) if lock not in self._reused]
+        return [contender for lock, contender in zip(self.locks, contenders, strict=True) if lock not in self._reused]
 
-    async def _reuse_kept_keys(self) -> bool:
+    async def _reuse_kept_keys(self, *, waits: bool) -> bool:
         """Reuse the keys that the caller's transactions keep. Return False if a non-blocking call would block."""
-        for lock in self._locks:
+        for lock in self.locks:
             if (key := self._own_key(lock)) is None:
                 continue
             self._reused[lock] = key
             key.keys.users.add(self)
-            if self._is_exclusive and not await self._take_turn(lock, key):
+            if self.is_exclusive and not await self._take_turn(lock, key, waits=waits):
                 return False
-            if to_text(lock.name) != key.contender.lock_name and not await self._wait_until_oldest(lock, key):
+            is_outer_lock = to_text(lock.name) != key.contender.lock_name
+            if is_outer_lock and not await self._wait_until_oldest(lock, key, waits=waits):
                 return False
         return True
 
-    async def _take_turn(self, lock: LockId, key: KeptKey) -> bool:
+    async def _take_turn(self, lock: LockId, key: KeptKey, *, waits: bool) -> bool:
         """Wait until no other block of this process uses the kept lock. A non-waiting call returns False instead."""
         turn = key.keys.turns.setdefault(lock, asyncio.Lock())
         if turn.locked():
             self.behind = key.contender
-            if not self._waits:
+            if not waits:
                 return False
         await turn.acquire()
         self._turns.append(turn)
         return True
 
-    async def _wait_until_oldest(self, lock: LockId, key: KeptKey) -> bool:
+    async def _wait_until_oldest(self, lock: LockId, key: KeptKey, *, waits: bool) -> bool:
         """Wait until the kept key is first in the outer lock's queue. A non-blocking call returns False instead."""
         client = key.keys.client
         prefix = queue_prefix(lock.name)
@@ -214,7 +204,7 @@ class KeptAcquisition(Acquisition):
         # is a waiter.
         marker = key.contender.sibling(lock.name)
         self.behind = marker
-        if not self._waits:
+        if not waits:
             return False
         self.marker = marker
         what = f"lock {marker.lock_name!r} is held"
@@ -234,7 +224,9 @@ class KeptAcquisition(Acquisition):
     async def release(self) -> bool | None:
         """End the block. If it has written in a transaction that is still open, that transaction keeps the keys."""
         own = KeptKeys(lambda: _in_background(self._client, self._release_keys()), self._client, self.contenders)
-        for transaction in self.has_written_in if self._is_exclusive else ():
+        for transaction in self._caller.transactions:
+            if not self.is_exclusive or not transaction.has_write_of(self):
+                continue
             for key in self._reused.values():
                 transaction.keep(key.keys)
             if self.contenders:
@@ -287,10 +279,7 @@ class KeptAcquisition(Acquisition):
         """Remove this acquisition from its transactions' waiters and open blocks. Idempotent."""
         active.discard(self)
         for transaction in self._caller.transactions:
-            transaction.holders.discard(self)
-            transaction.blocks.discard(self)
-            for holder in transaction.holders:
-                holder.reconsider()
+            transaction.remove(self)
         self._drop_reused()
 
     def _drop_reused(self) -> None:

@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import copy
 from concurrent.futures import Executor, Future
+from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
 from recipes._runtime.callables import run_in_background
@@ -21,12 +22,12 @@ from recipes._runtime.django_connections import sync_caller_executor
 from recipes._runtime.event_loops.background import background_loop
 from recipes._runtime.event_loops.cross_thread import RemoteCall, post_unless_closed
 from recipes.client.session import LostEvent
-from recipes.locks.acquirable import Acquirable
 from recipes.locks.executor_calls import IsRunning, all_returned, may_abandon_calls, running_calls
-from recipes.locks.fencing import Held
-from recipes.locks.lock_loss import LossScope
-from recipes.locks.transactions.connection_hooks import hooks_of
-from recipes.locks.transactions.kept_acquisition import Caller, django_caller
+from recipes.locks.fencing import Held, LossScope
+from recipes.locks.sql.django_hooks import hooks_of
+from recipes.locks.sql.kept_acquisition import Caller, django_caller
+
+_Lock: TypeAlias = AbstractAsyncContextManager[Held]
 
 ANSWER_SECONDS_MAX = 1.0
 """How long to wait for the calling thread to report its transactions.
@@ -40,7 +41,7 @@ _answers: WeakKeyDictionary[Executor, Future[Caller | None]] = WeakKeyDictionary
 _enclosing: ContextVar[tuple[object, ...]] = ContextVar("recipes_locks_in_transactions", default=())
 
 
-async def for_callers_transaction(lock: Acquirable[Any], label: str) -> Any:
+async def context_manager_for(lock: _Lock, label: str) -> Any:
     """Return the async context manager that holds a lock for the current task. That is usually the lock itself."""
     if (executor := sync_caller_executor()) is None:
         return lock
@@ -61,7 +62,7 @@ async def for_callers_transaction(lock: Acquirable[Any], label: str) -> Any:
 class _BackgroundLock:
     """Holds a lock on the background loop, for a block on another loop."""
 
-    def __init__(self, lock: Acquirable[Any], caller: Caller) -> None:
+    def __init__(self, lock: _Lock, caller: Caller) -> None:
         self._lock = lock
         self._caller = replace(caller, lock=lock)
         self._loop = asyncio.get_running_loop()
@@ -140,7 +141,7 @@ class _LockWithoutAnswer:
     the report comes before any query of the block.
     """
 
-    def __init__(self, lock: Acquirable[Any], label: str, answer: Future[Caller | None]) -> None:
+    def __init__(self, lock: _Lock, label: str, answer: Future[Caller | None]) -> None:
         self._lock = lock
         self._label = label
         self._answer = answer

@@ -9,6 +9,7 @@ import asyncio
 import math
 import os
 import random
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
@@ -28,6 +29,7 @@ from recipes.locks.acquisition import CONCURRENT_KEYS_MAX
 from recipes.locks.contender import Contender
 from recipes.locks.keys import READERS, WRITERS, queue_of, queue_prefix
 from recipes.locks.leased_range import leased_keys
+from recipes.locks.sql.block import tick
 
 logger = get_logger(__name__)
 
@@ -73,15 +75,14 @@ class Holder(Protocol):
     Attributes:
         contenders: Its own entries in the locks' queues.
         marker: An extra queue entry that makes its wait visible while it waits with a kept key.
-        has_written_in: The transactions in which its block has written.
+        locks: Its locks.
+        is_exclusive: Whether it excludes all other holders of those locks.
     """
 
     contenders: list[Contender]
     marker: Contender | None
-    has_written_in: set[Transaction]
-
-    def excludes(self, lock: LockId) -> bool:
-        """Return whether the acquisition holds this lock, or a nested one that this lock waits for."""
+    locks: Sequence[LockId]
+    is_exclusive: bool
 
     def interrupt(self) -> None:
         """Make the acquisition start over, if it is waiting."""
@@ -91,6 +92,10 @@ class Holder(Protocol):
 
     def reconsider(self) -> None:
         """Make the acquisition start over, if it is waiting for a key that its own transaction keeps."""
+
+
+def _excluded_by(holder: Holder) -> list[LockId]:
+    return [outer for lock in holder.locks for outer in lock.with_parents()] if holder.is_exclusive else []
 
 
 @dataclass(eq=False)
@@ -162,19 +167,24 @@ class Transaction:
 
     Attributes:
         holders: The acquisitions that have begun in the transaction, and are waiting or in their blocks.
-        blocks: The holders that are in their blocks.
+        waiters: The holders that are not in their blocks yet.
+        blocks: The holders that are in their blocks, each with the tick at which its block began.
         shared_leases: The leases for its further acquisitions, by client and TTL.
         pid: The process to which it belongs.
     """
 
     def __init__(self) -> None:
         self.holders: set[Holder] = set()
-        self.blocks: set[Holder] = set()
+        self.waiters: set[Holder] = set()
+        self.blocks: dict[object, int] = {}
         self.shared_leases: dict[tuple[Client, int], SharedLease] = {}
         self.pid = os.getpid()
         self._kept: dict[KeptKeys, None] = {}
         self._oldest_keys: dict[LockId, KeptKey] = {}
         """For each lock, the oldest kept key that blocks it. The key belongs to that lock or to a nested one."""
+        self._excluded: Counter[LockId] = Counter()
+        """For each lock, the number of open blocks that hold it, or a nested lock that it waits for."""
+        self._written_at = 0
         self._failure = ""
         self._is_ending = False
         self._watcher: asyncio.TimerHandle | asyncio.Task[None] | None = None
@@ -199,11 +209,32 @@ class Transaction:
         if self._failure:
             raise SessionLostError(self._failure)
 
+    def begin_block(self, holder: Holder) -> None:
+        """Record that a holder has acquired its locks."""
+        self.waiters.discard(holder)
+        self.blocks[holder] = tick()
+        self._excluded.update(_excluded_by(holder))
+
+    def remove(self, holder: Holder) -> None:
+        """Record that a holder has ended its block or its wait. Idempotent."""
+        self.holders.discard(holder)
+        self.waiters.discard(holder)
+        if self.blocks.pop(holder, None) is not None:
+            for lock in _excluded_by(holder):
+                self._excluded[lock] -= 1
+                if not self._excluded[lock]:
+                    del self._excluded[lock]
+        for waiter in self.waiters:
+            waiter.reconsider()
+
     def note_write(self) -> None:
-        """Record a write for each open block. Runs on the connection's thread, before the write."""
+        """Record a write for all open blocks. Runs on the connection's thread, before the write."""
         self.check()
-        for block in self.blocks.copy():
-            block.has_written_in.add(self)
+        self._written_at = tick()
+
+    def has_write_of(self, holder: Holder) -> bool:
+        """Return whether the transaction has written since a holder's block began."""
+        return self.blocks.get(holder, math.inf) < self._written_at
 
     def keep(self, keys: KeptKeys) -> None:
         """Keep some keys until the transaction ends."""
@@ -223,7 +254,7 @@ class Transaction:
 
     def kept_key(self, lock: LockId) -> KeptKey | None:
         """Return the kept key with which to take a lock again, or None if an open block holds the lock."""
-        return None if any(block.excludes(lock) for block in self.blocks) else self._oldest_keys.get(lock)
+        return None if lock in self._excluded else self._oldest_keys.get(lock)
 
     def begin_commit(self) -> None:
         """Raise ``SessionLostError`` if a kept lock was lost. From now on, no lock is released early for a waiter."""
@@ -241,8 +272,7 @@ class Transaction:
         """Release the locks, because the transaction has been committed or rolled back."""
         self._is_ending = False
         self._failure = ""
-        for holder in self.holders:
-            holder.has_written_in.discard(self)
+        self._written_at = 0
         if self._watcher is not None:
             self._watcher.cancel()
             self._watcher = None

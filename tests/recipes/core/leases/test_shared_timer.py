@@ -9,7 +9,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from recipes._runtime.event_loops.shared_timer import start_on_shared_timer
+from recipes._core.leases.leased_key import start_on_shared_timer
 from tests.support.virtual_time import elapsed, in_virtual_time
 
 virtual = in_virtual_time()
