@@ -42,11 +42,13 @@ def is_idle(driver: Any) -> bool:
     # asyncpg
     if hasattr(driver, "is_in_transaction"):
         return not driver.is_in_transaction()
-    # PyMySQL, aiomysql and asyncmy do not update the status after a response with rows, such as that of
-    # INSERT ... RETURNING.
+    # PyMySQL, aiomysql and asyncmy do not update the status after an error, or after a response with rows, such as that
+    # of INSERT ... RETURNING. Set the flag after such a response, so that it also outlasts a later error. The next
+    # commit or rollback overwrites it.
     if hasattr(driver, "server_status"):
-        is_outdated = getattr(getattr(driver, "_result", None), "description", None) is not None
-        return not is_outdated and not driver.server_status & _SERVER_STATUS_IN_TRANSACTION
+        if getattr(getattr(driver, "_result", None), "description", None) is not None:
+            driver.server_status |= _SERVER_STATUS_IN_TRANSACTION
+        return not driver.server_status & _SERVER_STATUS_IN_TRANSACTION
     # sqlite3, aiosqlite and MySQL's connector
     return not getattr(driver, "in_transaction", True)
 
@@ -73,10 +75,9 @@ def may_write(
         return any(answers.values())
     # The names consist of word characters, so they need no escaping.
     query = _WRITING_FUNCTIONS[vendor].format(", ".join(f"'{name}'" for name in unknown))
-    # On PostgreSQL, a query cannot notice that another has run before it. Its own connection also sees a function that
-    # its transaction has created, and needs no second place in a pooler. In all other cases, ask elsewhere: an earlier
-    # query makes SET TRANSACTION fail, and on MySQL it changes FOUND_ROWS(), ROW_COUNT() and the warnings.
-    if vendor == "postgresql" and statement.begins_with_query:
+    # Prefer the application's connection. A pooler may make a second one wait for the very transaction that is asking,
+    # and a second one does not see a function that this transaction has created.
+    if not statement.notices_earlier_query:
         writing = _first_column(connection, query)
     else:
         try:

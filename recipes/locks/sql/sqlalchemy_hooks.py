@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Iterator, Set
-from contextlib import contextmanager
+from collections.abc import Set
+from contextlib import AbstractContextManager, closing, nullcontext
 from functools import cache, partial
 from typing import Any, NamedTuple
 from weakref import ref
@@ -63,7 +63,7 @@ class _Transaction:
             self._exempt_until = tick()
         for session in sessions:
             session.record_use(block, self)
-        if self._exempt_until > block.began or statement.commits:
+        if self._exempt_until > block.began:
             return
         # Of the writes, only an INSERT counts as a read. An UPDATE or a DELETE makes other transactions wait.
         tables = statement.inserts_from if statement.tables_changed else statement.tables_read
@@ -73,6 +73,8 @@ class _Transaction:
             block.record.reads.update({Read(table, self._exempt_until): at for table in first})
             for session in sessions:
                 session.note_pending(first, at)
+        if statement.commits:
+            return
         for table in statement.tables_changed & block.tables_read:
             pending = [made for session in sessions if (made := session.time_of_pending(table)) is not None]
             at = max(pending) if pending and table not in statement.inserts_from else tick()
@@ -293,19 +295,14 @@ def _state_of(session: Any) -> _Session:
 
 def _may_write(statement: Statement, connection: Any) -> bool:
     engine = connection.engine
-    return may_write(statement, engine.name, engine.url, connection.connection, partial(_connect, engine))
+    return may_write(statement, engine.name, engine.url, connection.connection, partial(_connect, connection))
 
 
-@contextmanager
-def _connect(engine: Any) -> Iterator[Any]:
-    """Open a connection outside the engine's pool, which may be exhausted."""
-    pool = engine.pool.recreate()
-    connection = pool.connect()
-    try:
-        yield connection
-    finally:
-        connection.close()
-        pool.dispose()
+def _connect(connection: Any) -> AbstractContextManager[Any]:
+    """Open another connection of the driver, outside the engine's pool, which may be exhausted."""
+    other = connection.engine.pool._invoke_creator(None)
+    # An engine's `creator` may always return the same connection, which must stay open.
+    return nullcontext(other) if other is connection.connection.dbapi_connection else closing(other)
 
 
 def _before_commit(connection: Any) -> None:

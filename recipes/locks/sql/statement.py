@@ -27,10 +27,14 @@ _NOT_WRITES = _QUERIES.union(
 )
 """The first words of statements that do not by themselves change rows. Any other statement counts as a write."""
 
-_COMMITS_ON_MYSQL = frozenset(
-    {"begin", "start", "lock", "create", "alter", "drop", "rename", "truncate", "analyze", "optimize", "repair"}
-)
+_COMMITS_ON_MYSQL = frozenset({"start", "lock", "create", "alter", "drop", "rename", "truncate", "optimize", "repair"})
 """The first words of statements that commit implicitly, even if they fail, unless they concern a temporary table."""
+
+_TRANSACTION_MODES = frozenset({"isolation", "transaction_isolation", "snapshot", "deferrable", "write"})
+"""The words of the settings that PostgreSQL accepts only before a transaction's first query."""
+
+_PREVIOUS_RESULTS = frozenset({"found_rows", "row_count", "warning_count", "error_count"})
+"""The functions and variables with which MySQL describes the previous statement."""
 
 _KEYWORDS = frozenset({"from", "join", "insert", "replace", "merge", "delete", "update"})
 
@@ -65,8 +69,8 @@ class Statement:
 
     Attributes:
         is_write: Whether the text may change a row directly, as opposed to through a stored function.
-        begins_with_query: Whether its first statement is a query.
-        commits: Whether it commits the open transaction, explicitly or implicitly.
+        notices_earlier_query: Whether it could behave differently if another query were sent just before it.
+        commits: Whether it commits the open transaction, explicitly or implicitly, and changes no table afterwards.
         locks_rows: Whether it has a ``FOR UPDATE`` clause.
         savepoint: "savepoint", "release" or "rollback" if it begins with that operation on a savepoint, or else "".
         tables_read: The tables of its ``FROM`` and ``JOIN`` clauses. All tables are in lower case, without schemas.
@@ -77,6 +81,7 @@ class Statement:
 
     def __init__(self, sql: object, vendor: str) -> None:
         self.is_write = False
+        self.notices_earlier_query = False
         self.commits = False
         self.locks_rows = False
         self.tables_read: set[str] = set()
@@ -85,7 +90,6 @@ class Statement:
         self.functions: set[str] = set()
         statements = _split(str(sql), vendor)
         first = next(statements)
-        self.begins_with_query = first.verb in _QUERIES
         is_on_savepoint = first.verb in ("savepoint", "release") or (first[0], first[1]) == ("rollback", "to")
         self.savepoint = first.verb if is_on_savepoint else ""
         self._add(first, vendor)
@@ -119,8 +123,28 @@ class Statement:
         self.tables_changed.update(name[-1] for name in changed)
         self.inserts_from.update(name[-1] for name in inserted & read)
         self.is_write |= bool(changed) or (tokens.verb != "" and tokens.verb not in _NOT_WRITES)
-        is_implicit_commit = vendor in MYSQL and tokens.verb in _COMMITS_ON_MYSQL and "temporary" not in tokens.all[:4]
-        self.commits |= tokens.verb == "commit" or is_implicit_commit
+        self.notices_earlier_query |= _notices_earlier_query(tokens, vendor, reads_table=bool(read - {("dual",)}))
+        is_commit = tokens.verb == "commit" or (vendor in MYSQL and _commits_implicitly(tokens))
+        self.commits = is_commit or (self.commits and not changed)
+
+
+def _notices_earlier_query(tokens: _Tokens, vendor: str, *, reads_table: bool) -> bool:
+    if vendor not in MYSQL:
+        # A rollback may follow an error, after which PostgreSQL rejects any query.
+        sets_mode = tokens.verb in ("set", "begin") and not _TRANSACTION_MODES.isdisjoint(tokens.all)
+        return sets_mode or tokens.verb == "rollback"
+    # Only a query of a table replaces all that MySQL remembers of the previous statement, including its warnings.
+    replaces_results = tokens.verb in _QUERIES and reads_table
+    return bool(tokens.all) and not (replaces_results and _PREVIOUS_RESULTS.isdisjoint(tokens.all))
+
+
+def _commits_implicitly(tokens: _Tokens) -> bool:
+    """Return whether a statement commits on MySQL. ``BEGIN NOT ATOMIC`` and ``ANALYZE SELECT`` do not."""
+    if tokens.verb == "begin":
+        return tokens[1] != "not"
+    if tokens.verb == "analyze":
+        return "table" in tokens.all[:3]
+    return tokens.verb in _COMMITS_ON_MYSQL and "temporary" not in tokens.all[:4]
 
 
 class _Tokens:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 
 import pytest
-from sqlalchemy import Connection, Engine, NullPool, create_engine, text
+from sqlalchemy import Connection, Engine, NullPool, StaticPool, create_engine, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
@@ -73,11 +73,19 @@ def test_answers_about_functions_are_forgotten_when_the_cache_is_full(catalog: C
     ("sql", "vendor", "is_own"),
     [
         ("SELECT f()", "postgresql", True),
-        ("SET a = 1; SELECT f()", "postgresql", False),
+        ("SET LOCAL a = 1; SELECT f()", "postgresql", True),
+        ("SET TRANSACTION READ ONLY; SELECT f(isolation) FROM a", "postgresql", True),
+        ("SET LOCAL a = 1; SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SELECT f()", "postgresql", False),
+        ("BEGIN READ WRITE; SELECT f()", "postgresql", False),
+        ("ROLLBACK TO one; SELECT f()", "postgresql", False),
+        ("SELECT count(*) FROM a WHERE (n = 1);", "mysql", True),
+        ("SELECT n, FOUND_ROWS() FROM a", "mysql", False),
         ("SELECT f()", "mysql", False),
+        ("SELECT f() FROM DUAL", "mysql", False),
+        ("SET @n = (SELECT f(n) FROM a)", "mysql", False),
     ],
 )
-def test_applications_connection_is_asked_only_before_a_query_on_postgresql(catalog, sql, vendor, is_own) -> None:
+def test_second_connection_is_opened_only_for_a_statement_that_could_notice(catalog, sql, vendor, is_own) -> None:
     catalog.may_write(sql, vendor, other := Catalog())
     assert (len(catalog.questions), len(other.questions)) == (is_own, not is_own)
 
@@ -196,3 +204,44 @@ def test_lost_block_gets_the_results_that_describe_its_previous_statement(lock, 
         db.execute(text("SELECT 1 / 0"))
         warnings = db.scalar(text("SELECT abs(@@warning_count)"))
     assert (total, warnings) == (25, 1)
+
+
+@on_mariadb
+def test_lost_block_does_not_close_the_only_connection_of_a_creator(lock, engine):
+    with closing(engine.raw_connection()) as only:
+        shared = create_engine("mariadb+pymysql://", creator=lambda: only.dbapi_connection, poolclass=StaticPool)
+        with shared.connect() as db, pytest.raises(SessionLostError, match="no longer held"), lock as held:
+            held.session.close()
+            db.execute(text("SELECT abs(-1)"))
+        assert only.dbapi_connection.open
+
+
+@on_mariadb
+@pytest.mark.parametrize("commits", [False, True])
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.asyncio
+async def test_error_after_an_update_that_returns_rows_is_no_commit(node, namespace, engine, url, is_async, commits):
+    def work(db: Connection) -> None:
+        add_entry(db)
+        with pytest.raises(DBAPIError):
+            db.execute(text("SELECT missing"))
+        if commits:
+            db.connection.commit()
+
+    async with recipes.Client(node.endpoint, namespace=namespace, timeout=SECONDS_MAX) as kv:
+        with nullcontext() if commits else pytest.raises(RuntimeError, match="ended before the commit"):
+            if is_async:
+                async_engine = create_async_engine(async_url(url), poolclass=NullPool)
+                async with async_engine.connect() as db, recipes.Lock(kv, "a"):
+                    await db.run_sync(work)
+            else:
+                with engine.connect() as db:
+                    async with recipes.Lock(kv, "a"):
+                        work(db)
+
+
+@pytest.mark.parametrize("url", SERVERS[:1], indirect=True)
+def test_read_in_a_text_that_commits_is_tracked(lock, engine):
+    with engine.connect() as db, pytest.raises(RuntimeError, match="ended before the commit"), lock:
+        db.execute(text("SELECT count(*) FROM entry; COMMIT"))
+        db.execute(text("INSERT INTO entry VALUES (1)"))
