@@ -19,8 +19,9 @@ from recipes.service.handlers.blocking_view import BlockingView, target_of
 
 Fenced: TypeAlias = HeldLock | HeldLocks | Leadership | sync.HeldLock | sync.HeldLocks | sync.Leadership
 
-_LOCK_TIMEOUT_CODES = ("55P03", 1205, 5)
-"""The codes with which PostgreSQL, MariaDB and SQLite report that a wait for a lock has timed out."""
+_POSTGRESQL_LOCK_NOT_AVAILABLE = "55P03"
+_MYSQL_LOCK_WAIT_TIMEOUT = 1205
+_SQLITE_BUSY = 5
 
 
 def store_tokens(held: Fenced, table: str, store: Callable[[str, int], bool]) -> None:
@@ -62,5 +63,9 @@ def _is_lock_timeout(error: BaseException | None) -> bool:
     """Return whether an ORM's error, or the driver's error that has caused it, reports a lock timeout."""
     if error is None:
         return False
-    codes = [getattr(error, name, None) for name in ("sqlstate", "pgcode", "sqlite_errorcode")]
-    return any(code in _LOCK_TIMEOUT_CODES for code in (*codes, *error.args[:1])) or _is_lock_timeout(error.__cause__)
+    return (
+        _POSTGRESQL_LOCK_NOT_AVAILABLE in (getattr(error, "sqlstate", None), getattr(error, "pgcode", None))
+        or error.args[:1] == (_MYSQL_LOCK_WAIT_TIMEOUT,)
+        or getattr(error, "sqlite_errorcode", None) == _SQLITE_BUSY
+        or _is_lock_timeout(error.__cause__)
+    )

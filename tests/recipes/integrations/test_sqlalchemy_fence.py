@@ -17,6 +17,7 @@ import recipes
 from recipes import AcquireTimeoutError, SessionLostError, sync
 from recipes.client.lease_clock import now
 from recipes.errors import http_status
+from recipes.integrations._fence import store_tokens
 from recipes.integrations._outbox.tables import MissingTableError
 from recipes.integrations.sqlalchemy import AsyncFence, Fence
 from tests.support.databases import MariaDB, PostgreSQL, async_url
@@ -153,6 +154,14 @@ async def test_lock_timeout_of_the_database_is_a_busy_lock(node, namespace, engi
                             try_fence(db, later)
     assert (http_status(raised.value), isinstance(raised.value.__cause__, DBAPIError)) == (409, True)
     assert tokens(engine) == [held.fencing_token]
+
+
+def test_other_error_with_the_number_of_sqlite_busy_is_no_lock_timeout(client):
+    def store(row: str, token: int) -> bool:
+        raise OSError(5, "Input/output error")
+
+    with sync.Lock(client, "a") as held, pytest.raises(OSError, match="Input/output error"):
+        store_tokens(held, "fences", store)
 
 
 def test_what_cannot_be_fenced_is_refused(client, engine):
