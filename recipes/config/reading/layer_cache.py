@@ -28,7 +28,8 @@ class LayerCache(FileCache):
         self._prefixes = prefixes
 
     def load_layers(self) -> dict[bytes, Snapshot]:
-        """Return the file's snapshot for each layer that it covers, by absolute key."""
+        """Return the file's snapshot for each layer that it covers, by absolute key, after reserving the file."""
+        self.open()
         snapshot = self.load()
         if snapshot is None:
             return {}
