@@ -6,7 +6,7 @@ from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.config.documents.document import DocumentFormat, any_text, format_of, nest, read_document
-from recipes.config.internals import check_presets
+from recipes.config.internals import check_replacement
 from recipes.config.json_schema.editing import UNDECIDED
 from recipes.config.json_schema.schema import SchemaReport
 from recipes.config.tools.command_store import CommandStore
@@ -66,7 +66,7 @@ class KeyChecks:
             field = self._key.removeprefix(to_bytes(f"{store.key}/"))
             check_values(store, {(): nest({field: new}, is_strict=False)})
             try:
-                await check_presets(store, document)
+                await check_replacement(store, document)
             except ConfigInvalidError as error:
                 # The usual advice is to add the missing fields, but this editor writes only one key at a time.
                 raise ConfigInvalidError(

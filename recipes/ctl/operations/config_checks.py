@@ -10,7 +10,7 @@ from kvserver.system.textfile import BOM
 from recipes.client.types import Json
 from recipes.config.documents.document import HIDDEN, Path, read_document, walk, write_document
 from recipes.config.documents.history import ConfigVersion
-from recipes.config.internals import check_presets
+from recipes.config.internals import check_replacement
 from recipes.config.json_schema.bases import merge
 from recipes.config.model.presets import is_preset_group, omitted_presets, shared_default
 from recipes.config.tools.command_store import CommandStore
@@ -28,7 +28,7 @@ async def check_document(store: CommandStore, old: ConfigVersion | None, documen
     """Refuse a whole document that would destroy settings by accident. The store must have a snapshot.
 
     Raises:
-        ConfigInvalidError: The document has a placeholder, is empty, or would reset values that a program declares.
+        ConfigInvalidError: The document has a placeholder, is empty or ambiguous, or would reset a program's values.
     """
     try:
         plain = read_document(document.removeprefix(BOM), store.format)
@@ -39,7 +39,7 @@ async def check_document(store: CommandStore, old: ConfigVersion | None, documen
         return
     check_values(store, {(): plain})
     check_not_emptied(old, document)
-    await check_presets(store, document)
+    await check_replacement(store, document)
 
 
 def check_not_emptied(old: ConfigVersion | None, document: str) -> None:

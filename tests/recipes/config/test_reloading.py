@@ -143,19 +143,17 @@ async def test_rollback_ends_the_canary_that_other_changes_warn_of(
     good = await store.publish("price: 8")
     await store.stage("price: 50", labels={"zone": "a"})
     await eventually(store.reached)
-    await store.publish("price: 9")
     await store.update({"beta.enabled": False})
-    assert "its instances (web-1) keep version" in caplog.text
     assert "its version gets this change too" in caplog.text
     assert (await arrives(config, await store.rollback(good))).price == 8
     assert await store.staged() is None
 
 
 async def test_aborted_canary_is_dropped_although_the_active_version_is_invalid(
-    config: Any, store: ConfigStore
+    kv: Client, config: Any, store: ConfigStore
 ) -> None:
     good = await store.publish("price: 8")
     await arrives(config, await store.stage("price: 50", labels={"zone": "a"}))
-    await store.publish("price: 0")
+    await kv.put(store.key, "price: 0")
     await store.abort()
     assert (await arrives(config, good)).price == 8

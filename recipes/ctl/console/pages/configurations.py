@@ -16,8 +16,8 @@ from recipes.config.reader import HISTORY_VERSIONS
 from recipes.config.reporting.reports import ConfigRefusal
 from recipes.config.reporting.status import notes_on
 from recipes.config.store import ConfigStore
+from recipes.config.tools.command_store import CommandStore
 from recipes.config.tools.config_form import recorded_form
-from recipes.config.tools.in_place_store import InPlaceStore
 from recipes.config.tools.processes import ProcessList
 from recipes.config.tools.stored_bases import merged_view
 from recipes.ctl.console.confirmation import ask
@@ -154,7 +154,7 @@ async def _in_use(store: ConfigStore, refusals: Sequence[ConfigRefusal]) -> dict
     return {entry.version: pretty_print(store.show(entry)) for entry in kept if entry is not None}
 
 
-def follows(ctx: RequestContext, store: InPlaceStore) -> tuple[WatchTarget, ...]:
+def follows(ctx: RequestContext, store: CommandStore) -> tuple[WatchTarget, ...]:
     """Return the watch targets for a configuration and its auxiliary keys."""
     if store.is_tree:
         return ctx.below(f"{store.key}/"), ctx.below(f"{store.key}@")
@@ -165,7 +165,7 @@ def _follows_document(ctx: RequestContext, key: str) -> tuple[WatchTarget, ...]:
     return WatchTarget(ctx.below(key).key, prefix=False), ctx.below(f"{key}@")
 
 
-async def store_of(ctx: RequestContext, warn: Callable[[str], None] = lambda _: None) -> InPlaceStore:
+async def store_of(ctx: RequestContext, warn: Callable[[str], None] = lambda _: None) -> CommandStore:
     """Return the store of the configuration that the URL names. The URL's ``tree`` is used only if no layout is known.
 
     Raises:
@@ -177,12 +177,12 @@ async def store_of(ctx: RequestContext, warn: Callable[[str], None] = lambda _: 
         (None, bool(ctx.query.text("tree"))) if form is None or form.is_ambiguous else (form.format, form.is_tree)
     )
     try:
-        return InPlaceStore(ctx.recipes, key, format=format, tree=is_tree, warn=warn, dry_run=False)
+        return CommandStore(ctx.recipes, key, format=format, tree=is_tree, warn=warn, dry_run=False)
     except ValueError as error:
         raise RequestError(str(error)) from None
 
 
-async def snapshot_of(ctx: RequestContext) -> InPlaceStore:
+async def snapshot_of(ctx: RequestContext) -> CommandStore:
     """Return a store that reads from one snapshot. Its next write fails if the configuration has changed since."""
     store = await store_of(ctx)
     await store.snapshot()
@@ -199,7 +199,7 @@ def address_of(ctx: RequestContext, path: str = "/configurations", **more: int) 
     return ctx.link(path, key=ctx.query.text("key"), tree=ctx.query.text("tree"), **more)
 
 
-async def publish_result(ctx: RequestContext, store: InPlaceStore, version: int, done: str) -> Done:
+async def publish_result(ctx: RequestContext, store: CommandStore, version: int, done: str) -> Done:
     """Return the message about a new version. It reports a failure if a process rejects the version."""
     refusals = await store.wait_refusals(version, seconds=REFUSAL_SECONDS)
     text = f"{done} This is version {version}."
