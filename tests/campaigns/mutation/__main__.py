@@ -26,8 +26,8 @@ from tests.campaigns.mutation.outcomes import Outcome, StoredOutcomes
 from tests.campaigns.mutation.trial import find_killer, repeatable_failure
 from tests.campaigns.mutation.workspace import Workspace, exclusive
 from tests.campaigns.summary import print_summary
-from tests.campaigns.trust.fingerprint import fingerprint, git
 from tests.compatibility.released.checkout import LATEST
+from tests.tools.release_check.fingerprint import fingerprint, git
 
 SCORE_MIN = 0.9
 
@@ -40,7 +40,7 @@ def seed_of(root: Path) -> int:
     Uncommitted tests change the seed too. Otherwise, after tests were added for a sample's surviving mutants, the same
     sample would be drawn again and score too high.
     """
-    tests = fingerprint(root, ("tests/*.py",), with_docstrings=True)
+    tests = fingerprint(root, ("tests/*.py",))
     return zlib.crc32(f"{git(root, 'rev-parse', 'HEAD')} {tests}".encode())
 
 
