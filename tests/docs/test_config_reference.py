@@ -145,21 +145,22 @@ from recipes.sync import Service
 class Settings(BaseModel):
     hosts: list[str] = []
 
-    def model_copy(self, **arguments):
-        # In each round, the first attempt stops between reading and publishing, until the test lets it continue.
+    def __copy__(self):
+        # The function gets a copy. So each round's first attempt stops after reading, until the test lets it continue.
         if first_attempts:
             print(first_attempts.pop(), flush=True)
             input()
-        return super().model_copy(**arguments)
+        return super().__copy__()
 
+first_attempts = []
 endpoint, name, rounds = sys.argv[1:]
 svc = Service("shop", endpoints=endpoint)
 settings = svc.config("config/shop", Settings, default=Settings())
-{sample}
 with svc:
     for number in range(int(rounds)):
         first_attempts = ["read"]
-        add_host(f"{{name}}{{number}}")
+        host = f"{{name}}{{number}}"
+        {sample}
 """
 
 
