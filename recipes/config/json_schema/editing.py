@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from math import isfinite
 from typing import TypeVar, cast
 
 from recipes.client.types import Json
-from recipes.config.documents.document import DocumentFormat, Path, has_field, value_at, walk
+from recipes.config.documents.document import DocumentFormat, Path, has_field, walk
 from recipes.config.json_schema.field_names import path_of
 from recipes.config.json_schema.field_type import FieldType, as_object, no_such_field
 from recipes.config.json_schema.schema import (
@@ -118,13 +117,6 @@ def is_about(errors: str, names: Iterable[str]) -> bool:
 def is_dropped(value: Json, format: DocumentFormat | None) -> bool:
     """Return whether a format cannot store a value, so that the field's default applies. None is a tree of keys."""
     return value in (None, [], {}) if format is None else format == "toml" and value is None
-
-
-def check_finite(plain: Json, stored: Json, format: DocumentFormat | None) -> None:
-    """Raise ValueError if a write adds infinity or NaN to a JSON document, which other parsers would then reject."""
-    for path, value in walk(plain) if format == "json" else ():
-        if isinstance(value, float) and not isfinite(value) and repr(value) != repr(value_at(stored, path)):
-            raise ValueError(f"{'.'.join(path)}: JSON cannot store {value}: pass '{value}' as text, or use YAML")
 
 
 def lost_nulls(changes: Mapping[Path, Json], schema: Schema, format: DocumentFormat | None) -> list[str]:

@@ -68,7 +68,7 @@ def test_stored_and_changed_entries_stay_beside_a_base() -> None:
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize(("key", "tree"), [("c.yaml", False), ("c.toml", False), ("c", True)])
+@pytest.mark.parametrize(("key", "tree"), [("c", False), ("c.yaml", False), ("c.toml", False), ("c", True)])
 async def test_infinity_is_stored(kv: Client, key: str, tree: bool) -> None:
     async with HotConfig(kv, key, model=Settings, default=Settings(), tree=tree) as settings:
         await settings.update(limit=5)
@@ -78,18 +78,20 @@ async def test_infinity_is_stored(kv: Client, key: str, tree: bool) -> None:
 
 
 @pytest.mark.asyncio
-async def test_json_refuses_a_new_infinity_and_the_advice_works(kv: Client) -> None:
-    await kv.put("c", '{"numbers": {"old": Infinity}}')
-    async with HotConfig(kv, "c", model=Settings) as settings:
-        for write in (
-            lambda: settings.update(optional=math.inf),
-            lambda: settings.store.update({"optional": math.inf}),
-            lambda: settings.publish(settings.current.model_copy(update={"optional": math.inf})),
-        ):
-            with pytest.raises(ConfigInvalidError, match="optional: JSON cannot store inf: pass 'inf' as text"):
-                await write()
+async def test_infinity_in_a_default_does_not_block_writes_of_json(kv: Client) -> None:
+    default = Settings(optional=math.inf, numbers={"high": math.inf})
+    async with HotConfig(kv, "c", model=Settings, default=default) as settings:
+        await settings.update({"numbers.low": 1})
+        await settings.publish(settings.current.model_copy(update={"limit": -math.inf}))
+        assert settings.current == Settings(optional=math.inf, numbers={"high": math.inf, "low": 1}, limit=-math.inf)
+
+
+@pytest.mark.asyncio
+async def test_infinity_as_text_gives_standard_json(kv: Client) -> None:
+    async with HotConfig(kv, "c", model=Settings, default=Settings()) as settings:
         await settings.update(optional="inf")
-        assert settings.current == Settings(optional=math.inf, numbers={"old": math.inf})
+        assert settings.current.optional == math.inf
+    assert (await kv.get("c")).json() == {"optional": "inf"}
 
 
 @pytest.mark.asyncio
