@@ -36,7 +36,7 @@ def _ambiguities(text: str, format: DocumentFormat, schema: Schema) -> Iterator[
         if any(isinstance(value, dict | yaml.MappingNode) for value in lost):
             yield f"{name} {lost}", f"the section {name} occurs twice, and only the last one is read: merge the two"
     for path, value in walk(plain):
-        is_base_60 = isinstance(value, Ambiguous) and value.count(":") == 1
+        is_base_60 = isinstance(value, Ambiguous) and value.count(":") == 1 and "." not in value
         if is_base_60 and any(rules.get("format") == "duration" for rules in rules_at(schema, path)):
             advice = f"write {value}:00 for hours and minutes, or a number of seconds"
             yield f"{path} {value}", f"{'.'.join(path)}: YAML reads {value} as minutes and seconds: {advice}"
@@ -45,16 +45,23 @@ def _ambiguities(text: str, format: DocumentFormat, schema: Schema) -> Iterator[
 
 
 def rounded_decimals(text: str, format: DocumentFormat, schema: Schema, at: Path = ()) -> dict[Path, str]:
-    """Return the unquoted numbers that a ``Decimal`` field would get rounded. Without a schema, any field counts."""
+    """Return the unquoted numbers that a ``Decimal`` field would get rounded. Without a schema, any field counts.
+
+    A text that cannot be parsed has none.
+    """
     if not _LONG_NUMBER.search(text):
         return {}
     parse = partial((json if format == "json" else tomllib).loads, parse_float=Ambiguous)
-    plain = read_document(text, format) if format == "yaml" else parse(re.sub("\r\n?", "\n", text))
+    try:
+        plain = read_document(text, format) if format == "yaml" else parse(re.sub("\r\n?", "\n", text))
+    except (ValueError, RecursionError):
+        return {}
     found = {}
     for path, value in walk(plain):
         if isinstance(value, Ambiguous) and _FLOAT.fullmatch(digits := value.replace("_", "")):
             is_decimal = not schema or any(one.get(FORMAT_MARK) == "decimal" for one in rules_at(schema, at + path))
-            # Programs print a float either with as few digits as possible or with 17, so neither form is a loss.
-            if is_decimal and Decimal(digits) not in (Decimal(repr(float(digits))), Decimal(f"{float(digits):.17g}")):
+            # Some programs print every float with 17 digits, so accept that form while the field's type is unknown.
+            exact_forms = [repr(float(digits))] if schema else [repr(float(digits)), f"{float(digits):.17g}"]
+            if is_decimal and Decimal(digits) not in map(Decimal, exact_forms):
                 found[path] = digits
     return found

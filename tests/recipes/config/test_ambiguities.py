@@ -41,6 +41,7 @@ SCHEMA = Binding("c", Settings, "yaml").shared_schema()
         ("json", '{"a": [{"db": {"host": "a"}, "db": {}}]}', "the section db occurs twice"),
         ("json", f'{{"rate": {LONG}}}', "rate: a Decimal would lose digits of this number: quote it"),
         ("json", '{"rate": 1234567890123456789e-3}', "rate: a Decimal"),
+        ("json", '{"rate": 1234567890.0999999}', "rate: a Decimal"),
         ("yaml", f"fees: {{eu: {LONG}}}", "fees.eu: a Decimal"),
         ("toml", "ratio = inf\rrate = 1_234_567_890_123_456.7", "rate: a Decimal"),
     ],
@@ -57,11 +58,12 @@ def test_ambiguity_is_an_error_unless_the_active_version_has_it(format, text, er
         "session: 09:30",
         "session: '10:30'",
         "session: 10:30:00",
+        "session: 10:30.5",
         "opens: 10:30\nseconds: 1:30",
         "seconds: 1\nseconds: 2",
         "a: &a {x: y}\nb: &b {z: y}\ndb: {<<: *a, <<: *b}",
         f"rate: '{LONG}'\nratio: {LONG}",
-        "rate: 0.30000000000000004\nfees: {a: 0.10000000000000001, b: 1.500000000000000000, c: 12345678901234567890}",
+        "rate: 0.30000000000000004\nfees: {b: 1.500000000000000000, c: 12345678901234567890}",
     ],
 )
 def test_clear_yaml_is_accepted(text: str) -> None:
@@ -74,6 +76,7 @@ def test_new_value_in_a_section_that_is_already_repeated_is_refused() -> None:
 
 def test_long_number_is_refused_while_its_type_is_unknown() -> None:
     assert new_ambiguities(f"rate = {LONG}", "not TOML", "toml", {})
+    assert not new_ambiguities("ratio = 0.10000000000000001", None, "toml", {})
 
 
 @pytest.mark.asyncio

@@ -40,6 +40,13 @@ async def test_update_keeps_the_digits_of_another_json_field(kv: Client, store: 
     assert (await kv.get("c")).text == '{"rate": 0.123456789012345678901, "size": 2}'
 
 
+@pytest.mark.asyncio
+async def test_publish_replaces_malformed_json_that_has_a_long_number(kv: Client) -> None:
+    await kv.put("c", '{"since": 1700000000000000,}')
+    await HotConfig(kv, "c", model=Settings).publish(Settings(size=2), expect_version=(await kv.get("c")).mod_revision)
+    assert (await kv.get("c")).json()["size"] == 2
+
+
 @pytest.mark.parametrize(
     ("format", "stored", "wanted", "result"),
     [
