@@ -74,6 +74,19 @@ async def test_empty_result_stores_nothing(kv: Client, store: ConfigStore, is_st
     assert len(await store.history()) == is_stored
 
 
+async def test_function_may_change_only_the_canary_version(kv: Client, store: ConfigStore) -> None:
+    await store.publish({"hosts": []})
+    await store.stage({"hosts": ["bad"]}, percent=10)
+    await HotConfig(kv, "c", model=Settings).update(lambda now: {"hosts": []} if now.hosts else {})
+    assert "bad" not in (await store.staged()).document
+    assert (await store.history())[0].why == "set no field"
+
+
+async def test_store_refuses_a_function_and_names_the_method_that_takes_one(store: ConfigStore) -> None:
+    with pytest.raises(TypeError, match=r"use HotConfig\.update"):
+        await store.update(append("new"))
+
+
 async def test_exception_of_the_function_reaches_the_caller_and_leaves_the_default_alone(kv: Client) -> None:
     def fail(now: Settings) -> dict[str, object]:
         now.hosts.append("half done")
