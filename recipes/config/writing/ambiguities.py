@@ -45,10 +45,7 @@ def _ambiguities(text: str, format: DocumentFormat, schema: Schema) -> Iterator[
 
 
 def rounded_decimals(text: str, format: DocumentFormat, schema: Schema, at: Path = ()) -> dict[Path, str]:
-    """Return the unquoted numbers that a ``Decimal`` field would get rounded. Without a schema, any field counts.
-
-    A text that cannot be parsed has none.
-    """
+    """Return the unquoted numbers that a ``Decimal`` field would get rounded. Without a schema, any field counts."""
     if not _LONG_NUMBER.search(text):
         return {}
     parse = partial((json if format == "json" else tomllib).loads, parse_float=Ambiguous)

@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 from pydantic import BaseModel, Field
 
-from recipes import Action, Client, ConfigStore, HotConfig
+from recipes import Action, Client, ConfigConflictError, ConfigStore, HotConfig
 from tests.recipes.config.commands import config, store_schemas
 
 __all__ = ["config"]
@@ -64,6 +64,23 @@ async def test_history_keeps_an_edited_canary_version(store: ConfigStore, staged
     kept = (await store.history())[1]
     assert (kept.action, json.loads(kept.document)) == (Action.STAGE, {"size": 2, "refunds": False})
     assert await store.staged() is None
+
+
+async def test_publish_does_not_end_a_rollout_that_another_client_has_just_staged(
+    kv: Client, store: ConfigStore, staged: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await store.update({"refunds": False})
+
+    async def stage_another(*_: object) -> None:
+        monkeypatch.undo()
+        await ConfigStore(kv, "c").stage({"size": 4, "refunds": False}, percent=5)
+
+    # This step runs between the publish's read and its write.
+    monkeypatch.setattr(store, "_warn_of_layer_effects", stage_another)
+    with pytest.raises(ConfigConflictError):
+        await store.publish({"size": 3})
+    rollout = await store.staged()
+    assert (json.loads(rollout.document)["size"], rollout.audience.percent) == (4, 5)
 
 
 async def test_dry_run_announces_the_end_and_keeps_the_rollout(store: ConfigStore, staged: int, config) -> None:
