@@ -77,6 +77,11 @@ async def test_infinity_is_stored(kv: Client, key: str, tree: bool) -> None:
         assert settings.current == Settings(optional=math.inf, numbers={"low": -math.inf})
 
 
+def test_nan_is_refused() -> None:
+    with pytest.raises(ConfigInvalidError, match="limit: Input should be a valid number"):
+        Writer({}, Settings).update({"limit": math.nan})
+
+
 @pytest.mark.asyncio
 async def test_infinity_in_a_default_does_not_block_writes_of_json(kv: Client) -> None:
     default = Settings(optional=math.inf, numbers={"high": math.inf})
