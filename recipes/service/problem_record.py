@@ -24,6 +24,7 @@ import orjson
 from kvserver.errors import Code
 from recipes._core.leases.record_writer import RecordWriter
 from recipes._core.leases.session_source import ExclusiveSessionSource
+from recipes._core.url_passwords import hide_url_credentials
 from recipes._runtime.arguments import unique_owner
 from recipes._runtime.event_loops.cross_thread import post_unless_closed
 from recipes._runtime.lifecycle import ClosedError, first_of
@@ -179,7 +180,7 @@ def _encode(problems: Iterable[Problem]) -> bytes:
         {
             "kind": problem.kind,
             "subject": _storable(problem.subject),
-            "cause": _storable(problem.cause),
+            "cause": _storable(hide_url_credentials(problem.cause)),
             "remedy": _storable(problem.remedy),
             "since": int(problem.since.timestamp()),
         }

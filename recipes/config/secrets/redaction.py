@@ -26,7 +26,7 @@ from functools import reduce
 
 import yaml
 
-from recipes._core.url_passwords import hide_url_passwords, url_passwords
+from recipes._core.url_passwords import hide_url_credentials, hide_url_passwords, url_passwords
 from recipes.client.types import Json
 from recipes.config.documents.document import (
     HIDDEN,
@@ -255,7 +255,7 @@ class _Secrets:
             hidden = (".".join(path) + "." for path in self._places)
             if f"{place}.".startswith(tuple(hidden)):
                 return f"{place}: the secret is ambiguous in YAML: quote it, or write a plain number"
-        return hide_url_passwords(self._replace(message))
+        return hide_url_credentials(hide_url_passwords(self._replace(message)))
 
     def _replace(self, text: str) -> str:
         return re.sub(self._pattern, HIDDEN, text) if self._pattern else text
