@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from recipes import Service, Topic
 from recipes._core.handlers import attempt
 from recipes.pubsub.consumer_group.admin.steering import SkipOutcome, skip_message
+from recipes.pubsub.consumer_group.delivery import overdue_call
 from tests.recipes.pubsub.groups import KEYS, causes
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -50,14 +51,20 @@ class Catalogue:
         def single(price: Price) -> None:
             batch([price])
 
+        async def to_thread(price: Price) -> None:
+            await asyncio.to_thread(single, price)
+
+        async def batch_to_thread(prices: list[Price]) -> None:
+            await asyncio.to_thread(batch, prices)
+
         async def uncancellable(price: Price) -> None:
             work = asyncio.ensure_future(asyncio.to_thread(single, price))
             while not work.done():
                 with suppress(asyncio.CancelledError):
                     await asyncio.shield(work)
 
-        options |= {"batch": {"batch": 2}, "kinds": {"match": "kind"}}.get(form, {})
-        handler = {"batch": batch, "uncancellable": uncancellable}.get(form, single)
+        options |= {"batch": 2} if "batch" in form else {"match": "kind"} if form == "kinds" else {}
+        handler = {one.__name__: one for one in (batch, to_thread, batch_to_thread, uncancellable)}.get(form, single)
         svc = Service("billing", **self.connection, ttl=600, drain=drain)
         svc.topic("orders", shards=1)
         svc.subscribe("orders", timeout=0.05, retry_delay=0, keep=None, **options)(handler)
@@ -88,9 +95,14 @@ def catalogue(kv, endpoint, namespace, monkeypatch):
 
 @pytest.mark.parametrize(
     ("form", "publish_id"),
-    [("single", None), ("single", "teapot"), ("kinds", None), ("batch", None), ("uncancellable", None)],
+    [
+        ("single", "teapot"),
+        *((form, None) for form in ("single", "kinds", "batch", "uncancellable", "to_thread", "batch_to_thread")),
+    ],
 )
-async def test_key_waits_for_the_call_while_other_keys_use_its_slot(catalogue, form, publish_id, caplog):
+async def test_key_waits_for_the_call_while_other_keys_use_its_slot(catalogue, form, publish_id, caplog, monkeypatch):
+    monkeypatch.setattr(overdue_call, "THREAD_TIMEOUTS_MAX", 10_000)
+    monkeypatch.setattr(attempt, "UNWIND_SECONDS", SECONDS_MAX if "to_thread" in form else 0)
     await catalogue.publish(key="teapot", id=publish_id)
     async with catalogue.service(form, max_tries=None, retry_on=TimeoutError) as svc:
         await eventually(lambda: causes(svc, "handler_overdue"))
@@ -123,6 +135,22 @@ async def test_key_proceeds_with_a_warning_after_max_tries_timeouts(catalogue, f
     assert set(catalogue.writes) == ({2, 3} if dead else {1, 2, 3})
     assert await catalogue.dead_letters() == dead
     assert GIVEN_UP in caplog.text
+
+
+@pytest.mark.parametrize(("max_tries", "cause"), [(None, "its thread has not returned"), (2, "it has used up")])
+async def test_hung_thread_of_an_async_handler_uses_no_attempts_and_stops_its_key_for_a_limited_time(
+    catalogue, max_tries, cause, caplog, monkeypatch
+):
+    monkeypatch.setattr(attempt, "UNWIND_SECONDS", SECONDS_MAX)
+    if max_tries:
+        monkeypatch.setattr(overdue_call, "THREAD_TIMEOUTS_MAX", 10_000)
+    await catalogue.publish(key="teapot")
+    async with catalogue.service("to_thread", max_tries=max_tries) as svc:
+        await eventually(lambda: 3 in catalogue.writes and not causes(svc, "handler_overdue"))
+        assert catalogue.writes == [1, 2, 3]
+        catalogue.proceed.set()
+    assert caplog.text.count(GIVEN_UP) == 1
+    assert f"{GIVEN_UP} {cause}" in caplog.text
 
 
 @pytest.mark.parametrize("form", ["single", "batch"])
