@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import subprocess
 import sys
 from collections.abc import Callable
 from importlib import import_module
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import httpx
 import httpx2
@@ -24,7 +25,7 @@ from tests.recipes.integrations.backends import Backend
 from tests.recipes.integrations.conftest import register
 from tests.support.platforms import needs_fork
 from tests.support.processes import refusing_port
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, until
 
 Start = Callable[..., Backend]
 
@@ -92,6 +93,27 @@ async def test_discovery_view_pick_avoids_excluded_instances(kv: Client) -> None
         assert (view.pick().id, view.pick().id, view.pick(exclude=[other]).id) == ("b", "b", "a")
         with pytest.raises(NoInstanceError, match="besides the excluded"):
             view.pick(exclude=[one, other])
+
+
+@pytest.mark.asyncio
+async def test_dropped_resolver_closes_its_own_views_but_not_a_given_one(kv: Client, monkeypatch) -> None:
+    async with Registry(kv).discover("stock") as given:
+        resolver = Resolver(kv, ["payments", given])
+        own = (await resolver.resolve("payments")).view
+        for view in (own, given):
+            monkeypatch.setattr(view, "close", AsyncMock(wraps=view.close))
+        del resolver
+        await eventually(lambda: own.close.await_count)
+        assert not given.close.called
+
+
+def test_dropped_http_client_closes_its_views(cluster: sync.Client, monkeypatch) -> None:
+    transport = Transport(cluster)
+    view = transport._resolver.resolve_blocking("payments").view
+    monkeypatch.setattr(view, "close", AsyncMock(wraps=view.close))
+    del transport
+    gc.collect()
+    until(lambda: view.close.await_count)
 
 
 @pytest.mark.asyncio
