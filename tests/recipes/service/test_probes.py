@@ -240,6 +240,25 @@ async def test_port_is_open_only_during_serve_and_can_be_used_again(svc: Service
 
 @needs_linux("fork")
 @pytest.mark.processes
+async def test_forked_child_does_not_keep_a_connection_open(svc: Service) -> None:
+    port = free_port()
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(10 * SECONDS_MAX,))
+    async with serving(svc, port) as url:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        # Connections are accepted in order, so this response shows that the first one was accepted too.
+        await get(f"{url}/livez")
+        child.start()
+        try:
+            writer.write(b"GET /livez HTTP/1.1\r\nHost: probes\r\n\r\n")
+            assert (await asyncio.wait_for(reader.read(), SECONDS_MAX)).endswith(b"ok\n")
+        finally:
+            writer.close()
+            child.kill()
+            child.join()
+
+
+@needs_linux("fork")
+@pytest.mark.processes
 async def test_forked_child_does_not_keep_the_port_open(svc: Service) -> None:
     port = free_port()
     context = multiprocessing.get_context("fork")
