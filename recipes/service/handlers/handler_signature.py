@@ -174,6 +174,15 @@ class HandlerSignature:
         except _UNRESOLVED as error:
             raise self._unresolved(parameter, error) from None
 
+    def is_message(self, annotation: object, *, in_list: bool) -> bool:
+        """Return whether an annotation is the library's ``Message``, or with ``in_list`` a list of it.
+
+        The class may be optional, annotated, or imported only under ``TYPE_CHECKING``.
+        """
+        item = _item_type(annotation)
+        path = _library_path(item, self._namespace)
+        return (item is not annotation) == in_list and path.startswith("recipes.") and path.endswith(".Message")
+
     def adapter(self, parameter: inspect.Parameter) -> TypeAdapter[Any]:
         """Return a validator for a parameter.
 
@@ -184,6 +193,8 @@ class HandlerSignature:
         import pydantic
 
         annotation = self.annotation(parameter)
+        if annotation is pydantic.BaseModel:
+            raise self.unreadable(parameter, "its type is BaseModel, which has no fields")
         try:
             return complete_adapter(annotation)
         except pydantic.PydanticUndefinedAnnotation as error:
@@ -193,6 +204,13 @@ class HandlerSignature:
                 f"{self.label}: the parameter '{parameter}' cannot be stored as JSON; take an id, plain data, a "
                 "dataclass or a pydantic model"
             ) from error
+
+    def unreadable(self, parameter: inspect.Parameter, cause: str) -> TypeError:
+        """Return the error for a parameter whose type no JSON value can have."""
+        return TypeError(
+            f"{self.label}: the parameter {parameter.name!r} cannot be read from JSON, because {cause}; declare plain "
+            "data, a concrete model, or a union of models"
+        )
 
     def _unresolved(self, parameter: inspect.Parameter, cause: object) -> UnresolvedAnnotationError:
         return UnresolvedAnnotationError(
