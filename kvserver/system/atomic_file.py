@@ -68,13 +68,22 @@ class AtomicFile:
 def _create_temporary(prefix: str, mode: int) -> tuple[str, BinaryIO]:
     while True:
         temporary = f"{prefix}.{os.urandom(6).hex()}.part"
-        file = open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode))  # noqa: SIM115
+        file = open(temporary, "xb", opener=lambda name, flags: _create(name, flags, mode))  # noqa: SIM115
         is_locked = _try_lock(file)
         if is_locked is None or (is_locked and os.path.exists(temporary)):
             return temporary, file
         # Before this writer could lock the new file, another writer mistook the file for a dead writer's leftover.
         # Retry with a new name.
         file.close()
+
+
+def _create(path: str, flags: int, mode: int) -> int:
+    # Windows ignores the mode, and would give a private key the permissions of its directory.
+    if sys.platform == "win32" and not mode & 0o077:
+        from kvserver.system import windows
+
+        return windows.create_private_file(path)
+    return os.open(path, flags, mode)
 
 
 def _remove_leftovers(prefix: str) -> None:

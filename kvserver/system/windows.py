@@ -129,11 +129,23 @@ class _SecurityAttributes(ctypes.Structure):
 
 def create_private_directory(path: str) -> None:
     """Create a directory that other users cannot read. ``os.mkdir`` ignores its mode before Python 3.11.10."""
+    with _owner_only() as attributes:
+        _checked(_create_directory(path, attributes), path)
+
+
+def create_private_file(path: str) -> int:
+    """Create a new file that other users cannot read, whatever its directory allows. Return a descriptor to write."""
+    with _owner_only() as attributes:
+        handle = _create_file(path, _GENERIC_WRITE, 0, attributes, _CREATE_NEW, _FILE_ATTRIBUTE_NORMAL, None)
+        return msvcrt.open_osfhandle(_checked(handle, path), os.O_NOINHERIT)
+
+
+@contextmanager
+def _owner_only() -> Iterator[object]:
     descriptor = LPVOID()
     _checked(_parse_descriptor(_OWNER_ONLY, 1, ctypes.byref(descriptor), None))
     try:
-        attributes = _SecurityAttributes(ctypes.sizeof(_SecurityAttributes), descriptor, False)
-        _checked(_create_directory(path, ctypes.byref(attributes)), path)
+        yield ctypes.byref(_SecurityAttributes(ctypes.sizeof(_SecurityAttributes), descriptor, False))
     finally:
         _local_free(descriptor)
 

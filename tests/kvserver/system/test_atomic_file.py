@@ -114,3 +114,14 @@ def test_commit_succeeds_without_the_right_to_read_the_directory(tmp_path: Path)
         new.file.write(b"data")
         new.commit()
     assert (tmp_path / "backup").read_bytes() == b"data"
+
+
+@pytest.mark.parametrize(("mode", "is_private"), [(0o600, True), (0o644, False)])
+def test_file_for_its_owner_gets_its_own_permissions_on_windows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: int, is_private: bool
+) -> None:
+    create = mock.Mock(side_effect=lambda path: os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
+    monkeypatch.setattr(atomic_file, "sys", mock.Mock(platform="win32"))
+    monkeypatch.setattr("kvserver.system.windows", mock.Mock(create_private_file=create), raising=False)
+    replace_file(tmp_path / "member.key", b"key", mode)
+    assert (create.called, (tmp_path / "member.key").read_bytes()) == (is_private, b"key")
