@@ -1,4 +1,4 @@
-"""Each way to start a service whose settings cannot be read, and the replacement of a worker during an outage.
+"""Each way to start a service whose settings cannot be read, and to replace or stop a worker during an outage.
 
 The section "Starting during an outage" of docs/reference/config.md reports these results. uWSGI is tested only if it is
 installed. They were measured with the versions that ``servers.py`` names, and with uWSGI 2.0.
@@ -10,6 +10,7 @@ import os
 import re
 import signal
 import socket
+import time
 import urllib.request
 from contextlib import suppress
 from http.client import HTTPException
@@ -31,6 +32,9 @@ SCRIPT = ("a script, a management command, Celery or a test", "fails")
 
 ERROR = "The settings at config/shop could not be read. To start during an outage, pass cache="
 REQUESTS = 10
+
+FORWARDING_SECONDS = 2
+"""How long a master gets to pass a signal on to its workers. uvicorn checks for one twice a second."""
 
 
 class Way(NamedTuple):
@@ -67,9 +71,11 @@ WAYS = {
     "gunicorn-gthread": Way(WORKER, f"{_GUNICORN} --threads=4 {_APP}:started_wsgi_app", processes=2),
     "gunicorn-gevent": Way(WORKER, f"{_HOOKED} --worker-class=gevent", processes=2),
     "gunicorn-asgi": Way(WORKER, f"{_GUNICORN} --worker-class=asgi {_APP}:asgi_app", "async", 2),
+    "gunicorn-asgi-blocking": Way(WORKER, f"{_GUNICORN} --worker-class=asgi {_APP}:started_asgi_app", processes=2),
     "gunicorn-uvicorn": Way(WORKER, f"{_GUNICORN} -k uvicorn.workers.UvicornWorker {_APP}:asgi_app", "async", 2),
     "uvicorn-workers": Way(WORKER, f"{_UVICORN} {_APP}:asgi_app", "async", 2),
     "uvicorn-blocking": Way(WORKER, f"{_UVICORN} {_APP}:started_asgi_app", processes=2),
+    "uvicorn-blocking-lifespan": Way(WORKER, f"{_UVICORN} {_APP}:blocking_asgi_app", processes=2),
     "granian-asgi": Way(WORKER, f"{_GRANIAN} --interface=asgi {_APP}:asgi_app", "async", 2),
     "granian-wsgi": Way(WORKER, f"{_GRANIAN} --interface=wsgi {_APP}:started_wsgi_app", processes=2),
     "uwsgi": Way(UWSGI, f"{_APP} uwsgi", processes=2),
@@ -85,9 +91,14 @@ WAYS = {
 }
 
 
+SERVERS = {name: way for name, way in WAYS.items() if way.row not in (SCRIPT, UWSGI)}
+"""The ways whose processes all exit if they cannot start. A worker of uWSGI serves anyway."""
+
+MASTERS = {name: way for name, way in SERVERS.items() if way.processes > 1}
+
+
 def start(harness: Harness, way: Way) -> str:
     """Start the service during an outage. If it waits, end the outage, and replace a process during a second one."""
-    (harness.directory / "shop.py").write_text(f"from {_APP} import svc\n")
     site = _Site(harness, way)
     if way.row[1].startswith("fails"):
         site.check_failure()
@@ -125,6 +136,31 @@ def start(harness: Harness, way: Way) -> str:
     return "waited, and SIGTERM ended the wait" + ("; the other worker served" if way.processes > 1 else "")
 
 
+def signal_during_import(harness: Harness, way: Way, number: int) -> str:
+    """Signal the server during an outage, while it imports the application. All of its processes must exit."""
+    slow_import = harness.directory / "slow-import"
+    slow_import.touch()
+    site = _Site(harness, way)
+    importers = 1 if way.row == TORNADO or "--preload" in way.command else way.processes
+    until(lambda: len(harness.entries("importing")) >= importers, site.log)
+    site.program.send_signal(number)
+    # Nothing shows that a worker has received the signal. One that gets it late only makes the scenario easier.
+    time.sleep(FORWARDING_SECONDS if way.processes > 1 else 0)
+    slow_import.unlink()
+    return site.check_clean_exit()
+
+
+def kill_master(harness: Harness, way: Way) -> str:
+    """Kill the master while its workers wait for their settings, or are about to fail. They must exit."""
+    site = _Site(harness, way)
+    if way.row == HYPERCORN:
+        until(lambda: len(harness.entries("importing")) >= way.processes, site.log)
+    else:
+        until(lambda: len(site.waiting()) >= way.processes, site.log)
+    site.program.kill()
+    return site.check_clean_exit()
+
+
 def _store_settings(harness: Harness) -> None:
     harness.node.start()
     with Client(harness.node.endpoint, timeout=SECONDS_MAX) as kv:
@@ -139,6 +175,7 @@ class _Site:
         self._way = way
         self._port = free_port()
         self._known: set[int] = set()
+        (harness.directory / "shop.py").write_text(f"from {_APP} import svc\n")
         # Hypercorn and uWSGI must also start once while the store is up, and they do not retry. They get a longer
         # timeout, so that a busy machine does not fail that start.
         timeout = "5s" if way.row in (HYPERCORN, UWSGI) else "1s"
@@ -159,6 +196,14 @@ class _Site:
             self._harness.kill(self.program)
         until(self.has_exited, self.log)
         assert not self.waiting(), self.log()
+
+    def check_clean_exit(self) -> str:
+        """Check that every process exits and frees the port, and that a start that waits logs no traceback."""
+        pids = {entry.pid for entry in self._harness.entries("importing")}
+        until(lambda: self.has_exited() and not any(map(exists, pids)), self.log)
+        assert not self.accepts_connections(), self.log()
+        assert self._way.row[1].startswith("fails") or "Traceback" not in self.log(), self.log()
+        return "every process exited, and the port is free"
 
     def wait_until_started(self) -> None:
         until(lambda: len(self._harness.entries("started")) == self._way.processes, self.log)

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import multiprocessing
+import signal
 import sys
+import traceback
 import types
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,6 +20,7 @@ from recipes import ClientError, Service, sync
 from recipes.service.process import application_server, starting_worker
 from recipes.service.shutdown import Coordinator
 from recipes.testing import EmbeddedNode
+from tests.support.platforms import needs_signals
 from tests.support.processes import free_port, refusing_port
 from tests.support.virtual_time import elapsed, in_virtual_time
 from tests.support.waiting import eventually
@@ -36,6 +41,12 @@ def module_with(monkeypatch: pytest.MonkeyPatch, name: str, kind: str, **attribu
     server = getattr(module, kind)()
     vars(server).update(attributes)
     return server
+
+
+@pytest.fixture(autouse=True)
+def _restore_log_filters(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in starting_worker._LIFESPAN_LOGGERS:
+        monkeypatch.setattr(logging.getLogger(name), "filters", [])
 
 
 @pytest.fixture
@@ -115,6 +126,41 @@ def test_asgi_worker_of_gunicorn_exits_before_its_lifespan_times_out(
     assert not caught.value.code
 
 
+@pytest.mark.parametrize("change", [{"alive": False}, {"ppid": -1}], ids=["stopped", "orphaned"])
+@pytest.mark.parametrize("kind", [Service, sync.Service])
+def test_worker_exits_if_gunicorn_was_stopped_or_killed_during_the_import(
+    gunicorn: Any, service: Any, change: dict[str, object], kind: Any
+) -> None:
+    vars(gunicorn).update(change)
+    svc = service(kind)
+    with pytest.raises(SystemExit) as caught:
+        gunicorn.run(lambda: asyncio.run(svc.start()) if kind is Service else svc.start())
+    assert not caught.value.code
+
+
+@pytest.mark.parametrize(
+    ("module", "kind", "flag"),
+    [("uvicorn.server", "Server", "should_exit"), ("granian.server.common", "AbstractServer", "interrupt_signal")],
+)
+def test_worker_must_exit_once_its_server_has_noted_a_signal(
+    monkeypatch: pytest.MonkeyPatch, module: str, kind: str, flag: str
+) -> None:
+    server = module_with(monkeypatch, module, kind, **{flag: False})
+    worker = server.run(lambda: starting_worker.StartingWorker(is_blocking=False))
+    assert not worker.must_exit
+    setattr(server, flag, True)
+    assert worker.must_exit
+
+
+def test_worker_must_exit_if_the_master_that_spawned_it_is_dead(monkeypatch: pytest.MonkeyPatch) -> None:
+    master = types.SimpleNamespace(is_alive=lambda: True)
+    monkeypatch.setattr("multiprocessing.process.parent_process", lambda: master)
+    worker = starting_worker.StartingWorker(is_blocking=False)
+    assert not worker.must_exit
+    master.is_alive = lambda: False
+    assert worker.must_exit
+
+
 def test_blocking_start_in_a_lifespan_ends_the_loop_at_a_signal(
     gunicorn: Any, service: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,7 +231,7 @@ async def test_worker_sends_heartbeats_only_during_an_outage_and_only_until_its_
     monkeypatch.setattr(starting_worker, "outage_note", lambda _: "no server responds" if elapsed() >= 19 else "")
     worker = gunicorn.run(lambda: asgi.run(lambda: starting_worker.StartingWorker(is_blocking=False)))
     await worker.keep_alive(None)
-    assert (beats, elapsed(), worker.is_overdue) == ([19, 19.5], 20, True)
+    assert (beats, elapsed(), worker.must_exit) == ([19, 19.5], 20, True)
 
 
 @pytest.mark.parametrize(
@@ -201,6 +247,32 @@ async def test_worker_whose_server_does_not_abandon_the_start_has_no_deadline(
     )
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(worker.keep_alive(None), 100)
+
+
+def test_exit_hides_its_own_traceback_but_not_an_error_of_the_cleanup(caplog: pytest.LogCaptureFixture) -> None:
+    server = logging.getLogger("uvicorn.error")
+
+    async def lifespan() -> None:
+        try:
+            await starting_worker.exit_worker_loop()
+        except asyncio.CancelledError:
+            server.error(traceback.format_exc())
+            server.exception("the lifespan has failed")
+            server.error("cannot close the pool", exc_info=OSError())
+
+    with pytest.raises(SystemExit):
+        asyncio.run(lifespan())
+    assert caplog.messages == ["cannot close the pool"]
+
+
+@pytest.mark.parametrize("library", ["asyncio", "uvloop"])
+@needs_signals
+def test_signal_that_the_loop_of_an_asgi_worker_got_before_it_ran_is_handled(gunicorn: Any, library: str) -> None:
+    with closing(pytest.importorskip(library).new_event_loop()) as gunicorn.loop:
+        gunicorn.loop.add_signal_handler(signal.SIGWINCH, lambda: None)
+        gunicorn.loop.add_signal_handler(signal.SIGUSR2, setattr, gunicorn, "alive", False)
+        signal.raise_signal(signal.SIGUSR2)
+        assert gunicorn.run(lambda: starting_worker.StartingWorker(is_blocking=True)).must_exit
 
 
 def test_async_exit_stops_the_loop_without_returning_to_the_lifespan() -> None:

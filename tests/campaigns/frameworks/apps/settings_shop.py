@@ -7,6 +7,8 @@ Each entry point imports its own framework, because the scenarios start many pro
 import logging
 import os
 import sys
+import time
+from contextlib import asynccontextmanager
 
 from pydantic import BaseModel
 
@@ -16,6 +18,11 @@ from tests.campaigns.frameworks.apps import record
 
 logging.basicConfig(format="%(process)d %(message)s")
 PORT = int(os.environ["PORT"])
+
+# A scenario creates this file to hold the import, so that it can stop the server meanwhile.
+record("importing")
+while os.path.exists("slow-import"):
+    time.sleep(0.05)
 
 
 class Settings(BaseModel):
@@ -58,10 +65,18 @@ def asgi(lifespan):
     return Starlette(routes=[Route("/{path:path}", page)], lifespan=lifespan)
 
 
+@asynccontextmanager
+async def blocking_lifespan(app):
+    with svc:
+        yield
+
+
 def __getattr__(name):
     """Return the application that a server asks for."""
     if name == "asgi_app":
         return asgi(svc.lifespan)
+    if name == "blocking_asgi_app":
+        return asgi(blocking_lifespan)
     if name in ("started_asgi_app", "started_wsgi_app"):
         svc.start()
         return wsgi if "wsgi" in name else asgi(None)
