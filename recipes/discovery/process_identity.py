@@ -15,10 +15,13 @@ def own_identity() -> str:
 def has_exited(identity: str) -> bool:
     """Return whether a process is certainly gone. False if it is out of sight, or if the identity is empty."""
     pid, _, scope = identity.partition("@")
+    return scope == _scope() and pid_has_exited(pid)
+
+
+def pid_has_exited(pid: str) -> bool:
+    """Like :func:`has_exited`, for the ID of a process in this one's scope."""
     # Assume that the process is alive on Windows. The probe below sends signal 0, which means Ctrl-C there.
-    if os.name != "posix":
-        return False
-    if scope != _scope() or not pid.isdecimal():
+    if os.name != "posix" or not pid.isdecimal():
         return False
     try:
         os.kill(int(pid), 0)

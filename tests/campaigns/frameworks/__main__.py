@@ -8,13 +8,14 @@ from __future__ import annotations
 import argparse
 import fnmatch
 import shutil
+import signal
 import sys
 import tempfile
 import traceback
 from functools import partial
 from pathlib import Path
 
-from tests.campaigns.frameworks import outage, servers, web
+from tests.campaigns.frameworks import metrics, outage, servers, web
 from tests.campaigns.frameworks.beat import beat
 from tests.campaigns.frameworks.django_commands import django
 from tests.campaigns.frameworks.harness import running_harness
@@ -35,6 +36,16 @@ SCENARIOS = {
         for name, each in outage.WAYS.items()
         if name != "uwsgi" or shutil.which("uwsgi")
     },
+    **{
+        f"sigterm-in-import/{name}": partial(outage.signal_during_import, way=each, number=signal.SIGTERM)
+        for name, each in outage.SERVERS.items()
+    },
+    **{f"kill-master/{name}": partial(outage.kill_master, way=each) for name, each in outage.MASTERS.items()},
+    **{
+        f"kill-master-in-import/{name}": partial(outage.signal_during_import, way=each, number=signal.SIGKILL)
+        for name, each in outage.MASTERS.items()
+    },
+    **{f"metrics/{name}": partial(metrics.scrape_workers, command=each) for name, each in metrics.SERVERS.items()},
     **{f"reload/{name}": partial(servers.reload, server=each) for name, each in servers.RELOADERS.items()},
     **{
         f"no-lifespan/{name}": partial(servers.skip_lifespan, server=each)

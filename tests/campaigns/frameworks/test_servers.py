@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+import signal
 from pathlib import Path
 
 import pytest
 
-from tests.campaigns.frameworks import outage, servers
+from tests.campaigns.frameworks import metrics, outage, servers
 from tests.campaigns.frameworks.harness import running_harness
 from tests.docs.guides.reader import sections
 from tests.docs.pages import REFERENCE
@@ -37,6 +38,21 @@ def test_web_server_reload_lets_the_running_background_task_finish_and_stops_the
 def test_start_during_an_outage_waits_or_fails_as_the_manual_says(tmp_path: Path, name: str) -> None:
     with running_harness(tmp_path) as harness:
         outage.start(harness, outage.WAYS[name])
+
+
+def test_waiting_workers_exit_quietly_after_sigterm_during_the_import(tmp_path: Path) -> None:
+    with running_harness(tmp_path) as harness:
+        outage.signal_during_import(harness, outage.WAYS["uvicorn-workers"], signal.SIGTERM)
+
+
+def test_waiting_workers_exit_when_their_master_is_killed(tmp_path: Path) -> None:
+    with running_harness(tmp_path) as harness:
+        outage.kill_master(harness, outage.WAYS["gunicorn"])
+
+
+def test_every_scrape_counts_the_messages_of_all_workers(tmp_path: Path) -> None:
+    with running_harness(tmp_path) as harness:
+        metrics.scrape_workers(harness, metrics.SERVERS["gunicorn-preload"])
 
 
 def test_manual_has_the_same_table_of_starts_during_an_outage() -> None:
