@@ -25,7 +25,7 @@ _GUNICORN = f"gunicorn --bind=127.0.0.1:{{port}} --timeout=120 --worker-class=as
 SERVERS = {
     "gunicorn": _GUNICORN,
     "gunicorn-preload": f"{_GUNICORN} --preload",
-    "uvicorn": f"uvicorn --host=127.0.0.1 --port={{port}} --timeout-worker-healthcheck=60 {_APP}",
+    "uvicorn": f"uvicorn --host=127.0.0.1 --port={{port}} --timeout-worker-healthcheck=20 {_APP}",
 }
 
 
