@@ -11,6 +11,7 @@ import asyncio
 import http.client
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Sequence
@@ -33,8 +34,11 @@ READY_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 20.0
 LOG_BYTES = 4000
 
-_SHARES_PORTS = hasattr(socket, "SO_REUSEPORT")
-"""Whether a port can stay reserved while its member is down; not on Windows."""
+_SHARES_PORTS = sys.platform == "linux"
+"""Whether a port stays reserved while its member is down.
+
+Windows cannot share a port. On macOS, a connection to a reserved port would hang instead of being refused.
+"""
 
 
 class ClusterMember:

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from kvserver.system.embedded_files import IDLE_VARIABLE
 from recipes.client.embedded import launch
 from tests.platforms import macos
 from tests.support.embedded import end_servers
+from tests.support.platforms import SIMULATES_MACOS
 
 
 @pytest.fixture
@@ -36,5 +36,5 @@ def on_macos(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Monke
 
 @pytest.fixture(autouse=True)
 def _platform(request: pytest.FixtureRequest) -> None:
-    if os.environ.get("TESTS_MACOS"):
+    if SIMULATES_MACOS:
         request.getfixturevalue("on_macos")

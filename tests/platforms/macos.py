@@ -1,7 +1,8 @@
-"""Simulates on Linux the documented differences of macOS that matter to the server and to lease clocks.
+"""Simulates on Linux the documented differences of macOS that matter to the server and to the library.
 
-``python macos.py -m MODULE ARGUMENTS`` runs a module in the simulation. ``TESTS_MACOS=1 pytest tests/embedded`` does so
-for every server that the tests' own process starts. It is no substitute for a run on a Mac.
+With ``TESTS_MACOS=1``, pytest and ``make demo`` call :func:`simulate` in all their Python processes, through
+``macos_site``. ``python macos.py -m MODULE ARGUMENTS`` also simulates the clocks and the descriptor limits, and that is
+how the tests start embedded servers. None of this is a substitute for a run on a Mac.
 """
 
 from __future__ import annotations
@@ -9,9 +10,15 @@ from __future__ import annotations
 import errno
 import os
 import runpy
+import socket
+import struct
 import sys
 import time
+from array import array
+from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
+from typing import Any
 
 SLEPT_VARIABLE = "TESTS_MACOS_SLEPT"
 """Names a file. The machine has slept for ``SLEEP_SECONDS`` once it exists."""
@@ -19,6 +26,15 @@ SLEPT_VARIABLE = "TESTS_MACOS_SLEPT"
 SLEEP_SECONDS = 14 * 3600
 OPEN_MAX = 10240
 F_FULLFSYNC = 51
+
+SITE = Path(__file__).with_name("macos_site")
+"""With this directory on ``PYTHONPATH``, a process starts in the simulation."""
+
+_SO_ATTACH_FILTER = 26
+_SO_DETACH_FILTER = 27
+_BPF_RETURN = 6
+
+_lseek = os.lseek
 
 
 def interpreter(folder: Path) -> str:
@@ -69,22 +85,23 @@ def _simulate_descriptors() -> None:
     resource.setrlimit = set_limit
 
 
+def seek(descriptor: int, offset: int, whence: int) -> int:
+    """``SEEK_DATA`` does not stay in the data in which the offset lies. It goes to the next, or fails with ENXIO."""
+    if whence == os.SEEK_DATA:
+        offset = _lseek(descriptor, offset, os.SEEK_HOLE)
+    return _lseek(descriptor, offset, whence)
+
+
 def _simulate_files() -> None:
-    """Linux's calls for syncing and allocating are missing, and the volume has neither F_FULLFSYNC nor SEEK_DATA."""
+    """Linux's calls for syncing and allocating are missing, and the volume has no F_FULLFSYNC."""
     import fcntl
 
     real_fcntl = fcntl.fcntl
-    lseek = os.lseek
 
     def control(descriptor: int, command: int, argument: int = 0) -> int:
         if command == F_FULLFSYNC:
             raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
         return real_fcntl(descriptor, command, argument)
-
-    def seek(descriptor: int, offset: int, whence: int) -> int:
-        if whence in (os.SEEK_DATA, os.SEEK_HOLE):
-            raise OSError(errno.ENOTTY, os.strerror(errno.ENOTTY))
-        return lseek(descriptor, offset, whence)
 
     for name in ("fdatasync", "posix_fadvise", "posix_fallocate"):
         vars(os).pop(name, None)
@@ -93,9 +110,63 @@ def _simulate_files() -> None:
     os.lseek = seek
 
 
+def _is_called_from(*packages: str) -> bool:
+    """Return whether the caller's caller is in one of these packages."""
+    return sys._getframe(2).f_globals.get("__name__", "").partition(".")[0] in packages
+
+
+def _simulate_sockets() -> None:
+    """A TCP port that is bound but has no listener does not refuse connections. It never responds to them.
+
+    Linux does the same for a listener whose packet filter drops everything, so ``bind`` creates such a listener.
+    """
+    bind = socket.socket.bind
+    listen = socket.socket.listen
+    drop_everything = array("B", struct.pack("HBBI", _BPF_RETURN, 0, 0, 0))
+
+    def bind_silently(self: socket.socket, address: Any) -> None:
+        bind(self, address)
+        is_tcp = self.type == socket.SOCK_STREAM and self.family != socket.AF_UNIX
+        # Leave other libraries' sockets alone, because they may start listening in C, which would keep the filter.
+        if is_tcp and _is_called_from("kvserver", "recipes", "tests", "__main__"):
+            address_of_filter, _ = drop_everything.buffer_info()
+            self.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", 1, address_of_filter))
+            listen(self)
+
+    def listen_and_respond(self: socket.socket, *backlog: int) -> None:
+        # ENOENT means that the socket has no filter.
+        with suppress(FileNotFoundError):
+            self.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
+        listen(self, *backlog)
+
+    socket.socket.bind = bind_silently
+    socket.socket.listen = listen_and_respond
+
+
+class _SysOnMacos(ModuleType):
+    """``sys.platform`` is "darwin", but only for the product. The standard library would import macOS's C modules."""
+
+    @property
+    def platform(self) -> str:
+        real = vars(self)["platform"]
+        return "darwin" if real == "linux" and _is_called_from("kvserver", "recipes") else real
+
+    @platform.setter
+    def platform(self, name: str) -> None:
+        vars(self)["platform"] = name
+
+
+def simulate() -> None:
+    """Give this process the platform name, the file calls and the sockets of macOS. Idempotent."""
+    if type(sys) is ModuleType:
+        sys.__class__ = _SysOnMacos
+        _simulate_files()
+        _simulate_sockets()
+
+
 if __name__ == "__main__":
     _simulate_clocks()
     _simulate_descriptors()
-    _simulate_files()
+    simulate()
     sys.argv = sys.argv[sys.argv.index("-m") + 1 :]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

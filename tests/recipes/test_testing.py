@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import socket
+import subprocess
+import sys
 import warnings
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -15,7 +18,9 @@ from recipes import Client
 from recipes.errors import ClientError
 from recipes.testing import EmbeddedCluster, EmbeddedNode, FaultProxy
 from recipes.testing.network import Network
+from tests.platforms import macos
 from tests.support.certificates import TestAuthority
+from tests.support.platforms import needs_linux
 
 pytestmark = pytest.mark.slow
 
@@ -210,3 +215,24 @@ def test_client_fixtures_share_the_node_of_kv_service(pytester: pytest.Pytester)
         """
     )
     pytester.runpytest_subprocess(timeout=120).assert_outcomes(passed=1)
+
+
+@pytest.mark.processes
+@needs_linux("the simulation of macOS")
+def test_stopped_member_refuses_connections_on_macos() -> None:
+    program = """
+import socket
+from recipes.testing import EmbeddedCluster
+
+with EmbeddedCluster(1) as cluster:
+    [member] = cluster.members
+    member.kill()
+    host, port = member.endpoint.split(":")
+    try:
+        socket.create_connection((host, int(port)), timeout=5)
+    except OSError as error:
+        print(type(error).__name__)
+"""
+    environment = os.environ | {"PYTHONPATH": str(macos.SITE)}
+    printed = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
+    assert printed == "ConnectionRefusedError\n"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sys
 
 import pytest
 
 WINDOWS = sys.platform == "win32"
-LINUX = sys.platform == "linux"
+SIMULATES_MACOS = bool(os.environ.get("TESTS_MACOS"))
+LINUX = sys.platform == "linux" and not SIMULATES_MACOS
 
 
 def not_on_windows(reason: str) -> pytest.MarkDecorator:

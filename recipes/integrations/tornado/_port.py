@@ -19,7 +19,7 @@ logger = get_logger(__name__)
 
 
 def bind(service: str, address: str, port: int) -> list[socket.socket]:
-    """Return a bound socket for each address of a host. The sockets refuse connections until :func:`listen`."""
+    """Return a bound socket for each address of a host. The sockets accept no connection until :func:`listen`."""
     with _explaining_errors(service, address, port):
         return [_not_listening(listener) for listener in bind_sockets(port, address)]
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 
 import pytest
@@ -11,6 +10,7 @@ from kvserver.peer import codec
 from kvserver.peer.dial import upgrade
 from kvserver.peer.identity import SNAPSHOTS_PATH
 from tests.kvserver.peer.members import Taker, append, cluster, is_up, snapshot_message, url_of
+from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.usefixtures("transport")]
@@ -86,12 +86,9 @@ async def test_incomplete_snapshot_transfer_is_aborted_and_not_installed(ending:
 
 async def test_snapshot_is_sent_to_the_reachable_peer_url() -> None:
     async with cluster() as (one, two):
-        with socket.socket() as nobody:
-            # The socket is bound but does not listen, so connections to its port are refused.
-            nobody.bind(("127.0.0.1", 0))
-            one.network.set_peers({2: (url_of(nobody.getsockname()[1]), two.url)})
-            await eventually(lambda: is_up(one, two))
-            done: list[bool] = []
-            one.network.send_snapshot(snapshot_message(one, two), iter([b"x"]), done.append)
-            await eventually(lambda: done)
+        one.network.set_peers({2: (url_of(refusing_port()), two.url)})
+        await eventually(lambda: is_up(one, two))
+        done: list[bool] = []
+        one.network.send_snapshot(snapshot_message(one, two), iter([b"x"]), done.append)
+        await eventually(lambda: done)
         assert done == [True]

@@ -15,6 +15,8 @@ from kvserver.storage.wal_format import HEADER_BYTES
 from kvserver.storage.wal_tail import NO_TAIL, Tail, read_tail, record_tail
 from kvserver.storage.wal_verification import SECTOR_BYTES, SegmentReader
 from tests.kvserver.storage.logs import DIRECTORY, TINY, create, read, write
+from tests.platforms import macos
+from tests.support.platforms import needs_linux
 from tests.support.simfs import Loss, SimFileSystem
 
 FIRST = segment_path(DIRECTORY, 1)
@@ -165,3 +167,42 @@ def test_log_without_records_is_recovered_on_a_real_file_system(tmp_path):
     with closing(Wal.open(OsFileSystem(), str(tmp_path), TINY)) as wal:
         assert list(wal.replay()) == []
     assert segment.read_bytes() == before
+
+
+@pytest.fixture
+def on_macos(monkeypatch):
+    """Gives ``SEEK_DATA`` the behaviour that it has on macOS."""
+    monkeypatch.setattr("os.lseek", macos.seek)
+    monkeypatch.setattr("sys.platform", "darwin")
+
+
+def real_log(directory, *records):
+    """Write each record as a frame of a log on disk, and return the path of its segment."""
+    with closing(Wal.create(OsFileSystem(), str(directory), b"metadata", TINY)) as wal:
+        for record in records:
+            write(wal, record)
+    return Path(segment_path(str(directory), 1))
+
+
+@needs_linux("the simulation of macOS")
+@pytest.mark.usefixtures("on_macos")
+def test_damaged_frame_before_valid_ones_is_corruption_on_macos(tmp_path):
+    segment = real_log(tmp_path, EARLY, LAST)
+    segment.write_bytes(segment.read_bytes().replace(b"early", b"Early"))
+    with (
+        pytest.raises(CorruptionError, match="followed by a valid frame"),
+        closing(Wal.open(OsFileSystem(), str(tmp_path), TINY)) as wal,
+    ):
+        list(wal.replay())
+
+
+@needs_linux("the simulation of macOS")
+@pytest.mark.usefixtures("on_macos")
+def test_torn_last_frame_is_erased_on_macos(tmp_path):
+    segment = real_log(tmp_path, EARLY, LAST)
+    kept, lost = LAST[1][:600], LAST[1][600:]
+    content = segment.read_bytes()
+    segment.write_bytes(content[: content.index(lost)].ljust(len(content), b"\0"))
+    with closing(Wal.open(OsFileSystem(), str(tmp_path), TINY)) as wal:
+        assert [(record.type, record.payload) for record in wal.replay()] == [EARLY]
+    assert kept not in segment.read_bytes()

@@ -26,6 +26,7 @@ from kvserver.wire.server import (
     UnaryMethod,
 )
 from tests.kvserver.wire.raw import PREFACE, Chat, frame, settings
+from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -328,15 +329,12 @@ async def test_grpc_server_shutdown_aborts_calls_after_the_grace_period() -> Non
 
 @both_loops
 async def test_failed_grpc_connect_raises_unavailable_marked_as_not_sent() -> None:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
+    with pytest.raises(GrpcError) as caught:
+        await GrpcConnection.connect("127.0.0.1", refusing_port())
+    assert (caught.value.code, caught.value.sent) == (Code.UNAVAILABLE, False)
+    # This socket listens, but never responds.
+    with socket.create_server(("127.0.0.1", 0)) as sock:
         port = sock.getsockname()[1]
-        # The socket is bound but not listening, so the connection is refused.
-        with pytest.raises(GrpcError) as caught:
-            await GrpcConnection.connect("127.0.0.1", port)
-        assert (caught.value.code, caught.value.sent) == (Code.UNAVAILABLE, False)
-        sock.listen()
-        # The socket now listens, but never responds.
         with pytest.raises(GrpcError, match="timed out"):
             await GrpcConnection.connect("127.0.0.1", port, timeout_seconds=0.05)
 

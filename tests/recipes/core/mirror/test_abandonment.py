@@ -6,11 +6,10 @@ import asyncio
 import logging
 import os
 import platform
-import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -21,6 +20,7 @@ import recipes
 from recipes import sync
 from recipes._core.mirror import abandonment, prefix_mirror
 from tests.support.platforms import needs_fork
+from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
 pytestmark = [
@@ -60,12 +60,10 @@ def _no_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def unreachable(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+def unreachable(monkeypatch: pytest.MonkeyPatch) -> str:
     """An endpoint that refuses connections."""
     monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", 0.01)
-    with socket.socket() as reserved:
-        reserved.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{reserved.getsockname()[1]}"
+    return f"127.0.0.1:{refusing_port()}"
 
 
 def causes(caplog: pytest.LogCaptureFixture) -> list[str]:

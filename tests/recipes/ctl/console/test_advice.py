@@ -24,6 +24,7 @@ from tests.recipes.ctl.admin.test_admin import Kvctl, kvctl
 from tests.recipes.ctl.console.form_client import FormClient
 from tests.recipes.ctl.console.test_cluster_alerts import reading
 from tests.recipes.ctl.console.test_object_states import own_node, visitor
+from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
 __all__ = ["kvctl", "own_node", "visitor"]
@@ -44,11 +45,9 @@ async def test_silent_member_is_described_by_its_own_state(
     node: EmbeddedNode, monkeypatch: pytest.MonkeyPatch, is_learner: bool, process: str, level: str, what: str
 ) -> None:
     read_members, read = Cluster.members, Monitor._read
-    with socket.socket() as port:
-        port.bind(("127.0.0.1", 0))
-        if process == "catching up":
-            port.listen()
-        urls = () if process == "not started" else (f"http://127.0.0.1:{port.getsockname()[1]}",)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1] if process == "catching up" else refusing_port()
+        urls = () if process == "not started" else (f"http://127.0.0.1:{port}",)
         new = Member(7, "new" if urls else "", ("http://127.0.0.1:1",), urls, is_learner)
 
         async def members(self: Cluster, *, timeout: float | None = None) -> tuple[Member, ...]:
@@ -104,12 +103,9 @@ async def test_member_whose_addition_cost_the_quorum_is_named(
 
     try:
         await earlier.refresh()
-        # The port is bound but does not listen, so that no other process can answer there.
-        with socket.socket() as port:
-            port.bind(("127.0.0.1", 0))
-            async with Client(own_node.endpoint, timeout=30) as kv:
-                await kv.cluster.add_member(f"http://127.0.0.1:{port.getsockname()[1]}")
-            await asyncio.gather(*(eventually(partial(names_the_new_member, one)) for one in (earlier, later)))
+        async with Client(own_node.endpoint, timeout=30) as kv:
+            await kv.cluster.add_member(f"http://127.0.0.1:{refusing_port()}")
+        await asyncio.gather(*(eventually(partial(names_the_new_member, one)) for one in (earlier, later)))
     finally:
         await asyncio.gather(earlier.close(), later.close())
 

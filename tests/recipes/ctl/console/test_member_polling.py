@@ -19,6 +19,7 @@ from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.alerts.monitor import MEMBERS_SECONDS, Monitor
 from recipes.errors import UnavailableError
 from tests.recipes.ctl.console.test_cluster_alerts import reading
+from tests.support.processes import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
@@ -48,12 +49,11 @@ class FakeCluster:
         self.statuses[self.endpoints[0]] = reading(1, 1).status
 
     def add(self, *, is_learner=False, has_started=True, is_listening=False):
-        """Add a member that reports no status. This process holds its port."""
-        port = self._sockets.enter_context(socket.socket())
-        port.bind(("127.0.0.1", 0))
+        """Add a member that reports no status."""
+        port = free_port()
         if is_listening:
-            port.listen()
-        urls = (f"http://127.0.0.1:{port.getsockname()[1]}",)
+            self._sockets.enter_context(socket.create_server(("127.0.0.1", port)))
+        urls = (f"http://127.0.0.1:{port}",)
         number = len(self.members) + 1
         member = Member(number, f"m{number}", urls, urls, is_learner)
         self.members.append(member if has_started else replace(member, name="", client_urls=()))
