@@ -113,6 +113,44 @@ def test_unknown_environment_variable_only_warns() -> None:
     assert "did you mean --name?" in notice
 
 
+@pytest.mark.parametrize(
+    ("line", "advertised"),
+    [
+        ("", "http://127.0.0.1:1"),
+        ("advertise-client-urls:", "http://127.0.0.1:1"),
+        ("advertise-client-urls: ''", "http://127.0.0.1:1"),
+        ("advertise-client-urls: http://a:2", "http://a:2"),
+    ],
+)
+def test_configuration_file_advertises_its_client_urls_unless_it_names_others(
+    tmp_path: Path, line: str, advertised: str
+) -> None:
+    path = tmp_path / "etcd.yaml"
+    path.write_text(f"listen-client-urls: http://127.0.0.1:1\n{line}\n")
+    assert load("--config-file", str(path)).advertise_client_urls == (advertised,)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "client-transport-security:",
+        "peer-transport-security:",
+        "auto-compaction-mode: ''",
+        "auto-compaction-retention: ''",
+    ],
+)
+def test_empty_section_or_compaction_setting_in_a_file_means_the_default(tmp_path: Path, line: str) -> None:
+    path = tmp_path / "etcd.yaml"
+    path.write_text(line)
+    assert dataclasses.replace(load("--config-file", str(path)), notices=()) == load()
+
+
+def test_configuration_file_with_join_leaves_the_advertised_urls_to_the_bootstrap(tmp_path: Path) -> None:
+    path = tmp_path / "kvserver.yaml"
+    path.write_text("listen-client-urls: https://0.0.0.0:1\njoin: a,b,c\ntoken-file: join.token\n")
+    assert load("--config-file", str(path)).advertise_client_urls == ()
+
+
 def test_a_configuration_file_replaces_flags_and_environment(tmp_path: Path) -> None:
     path = tmp_path / "kvserver.yaml"
     path.write_text(
