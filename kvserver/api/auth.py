@@ -22,6 +22,7 @@ from kvserver.errors import KvError
 from kvserver.node.core.transport import Done
 from kvserver.node.service import NodeService
 from kvserver.proto import rpc_pb2 as pb
+from kvserver.system.host_port import peer_host
 from kvserver.wire.server import RequestHead, Responder, UnaryHandler, UnaryMethod
 
 PREFIX = b"/etcdserverpb.Auth/"
@@ -162,7 +163,7 @@ def _authenticate_call(node: NodeService, service: AuthService) -> UnaryHandler:
     """Build the Authenticate handler, which needs the client's address."""
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
-        client = conn.peer.rpartition(":")[0]
+        client = peer_host(conn.peer)
         method = _awaited("Authenticate", partial(service.authenticate, client))
         read_call(node, "Authenticate", pb.AuthenticateRequest.FromString, unchecked, method)(
             conn, stream_id, head, message

@@ -39,6 +39,7 @@ from kvserver.peer.identity import (
     RefusedError,
 )
 from kvserver.security.credentials import Credentials
+from kvserver.system.host_port import peer_host
 from kvserver.version import version_page
 from kvserver.web.listener import Handover, Listener
 from kvserver.web.tornado_stream import TornadoStream
@@ -138,7 +139,7 @@ class PeerPort:
         self._streams.add(stream)
         # Take the host from `peer`, which has an IPv4 address in plain form (not as ::ffff:a.b.c.d) even on a
         # dual-stack port.
-        self._http_server.serve(stream, peer.rpartition(":")[0].strip("[]"))
+        self._http_server.serve(stream, peer_host(peer))
 
 
 class _HttpServer(HTTPServerConnectionDelegate):

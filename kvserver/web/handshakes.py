@@ -15,6 +15,7 @@ from kvserver import limits
 from kvserver.security.credentials import CertificateRejectedError, Credentials
 from kvserver.security.handshake_errors import describe_handshake_error
 from kvserver.security.secure_socket import SecureSocket
+from kvserver.system.host_port import peer_host
 from kvserver.web.protocols import (
     ENCRYPTED_PORT,
     MUTUAL_TLS_PORT,
@@ -103,7 +104,7 @@ class TlsAcceptor:
                 return
             await secure.handshake(limits.TLS_HANDSHAKE_SECONDS, received)
             async with asyncio.timeout(limits.TLS_HANDSHAKE_SECONDS):
-                await self._credentials.check(secure, _address_in(peer))
+                await self._credentials.check(secure, peer_host(peer))
                 protocol, first = await _protocol_of(secure)
         except (CertificateRejectedError, OSError) as error:
             reason = (
@@ -141,15 +142,6 @@ async def _protocol_of(sock: SecureSocket) -> tuple[str, bytes]:
         if protocol is not None:
             sock.unread(first)
             return protocol, first[:PEEK_BYTES]
-
-
-def _address_in(peer: str) -> str:
-    """Return the IP address of a ``host:port`` peer; empty for a Unix socket.
-
-    >>> _address_in("[::1]:5"), _address_in("unix")
-    ('::1', '')
-    """
-    return peer.rpartition(":")[0].strip("[]")
 
 
 async def linger_close(sock: socket.socket, response: bytes = b"") -> None:

@@ -12,7 +12,8 @@ from unittest.mock import patch
 from tornado.httpserver import HTTPServer
 from tornado.httputil import HTTPServerConnectionDelegate
 
-from recipes.discovery.own_address import LOOPBACK, join_host_port
+from kvserver.system.host_port import join_host_port
+from recipes.discovery.own_address import LOOPBACK
 from recipes.service.base import BaseService
 from recipes.service.service import Service
 

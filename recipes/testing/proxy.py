@@ -7,6 +7,7 @@ from collections.abc import Coroutine
 from contextlib import ExitStack, suppress
 from types import TracebackType
 
+from kvserver.system.host_port import split_host_port
 from recipes.integrations._outbox.temporary_stores import is_temporary, temporary_store
 
 CHUNK_BYTES = 65536
@@ -25,7 +26,7 @@ class FaultProxy:
     """
 
     def __init__(self, target: str) -> None:
-        host, _, port = target.rpartition(":")
+        host, port = split_host_port(target)
         self._target = (host, int(port))
         self._server: asyncio.Server | None = None
         self._pairs: set[tuple[asyncio.StreamWriter, asyncio.StreamWriter]] = set()
@@ -60,7 +61,7 @@ class FaultProxy:
 
     def redirect(self, target: str) -> None:
         """Drop all connections and forward new ones to another server, as if the store had been replaced."""
-        host, _, port = target.rpartition(":")
+        host, port = split_host_port(target)
         self._target = (host, int(port))
         self.drop()
 

@@ -75,9 +75,10 @@ def cannot_listen(host: str, port: int, error: OSError) -> CommandError:
 def connection_of(invocation: Invocation) -> ClusterAccess:
     """Return the cluster connection settings from the flags."""
     settings = invocation.settings()
-    config = settings.channel_config()
+    endpoints = settings.valid_endpoints()
+    config = settings.channel_config(endpoints)
     return ClusterAccess(
-        tuple(settings.endpoints),
+        tuple(endpoints),
         timeout=config.timeout_seconds,
         dial_timeout=config.dial_timeout_seconds,
         tls=settings.tls,

@@ -15,6 +15,7 @@ from tornado.httpserver import HTTPServer
 from tornado.web import Application, RedirectHandler, RequestHandler
 
 from kvserver.metrics import CONTENT_TYPE
+from kvserver.system.host_port import join_host_port
 from kvserver.system.processes import on_stop_signals, run_server_loop
 from kvserver.system.tcp import configure_tcp
 from recipes.client.key_ranges import to_bytes
@@ -90,7 +91,7 @@ async def _serve(
     server = HTTPServer(application)
     server.add_sockets(sockets)
     host, port = sockets[0].getsockname()[:2]
-    invocation.line(f"The metrics are at http://{f'[{host}]' if ':' in host else host}:{port}/metrics (Ctrl-C to stop)")
+    invocation.line(f"The metrics are at http://{join_host_port(host, port)}/metrics (Ctrl-C to stop)")
     invocation.stdout.flush()
     is_lost = False
     try:

@@ -7,6 +7,8 @@ import socket
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from kvserver.system.host_port import host_of, is_port, split_host_port
+
 
 @dataclass(frozen=True, slots=True)
 class Options:
@@ -67,10 +69,7 @@ def host_name(header: str) -> str:
     >>> host_name("Example.org:80"), host_name("[::1]:80"), host_name("::1")
     ('example.org', '::1', '::1')
     """
-    header = header.strip().lower()
-    if header.startswith("["):
-        return header[1:].partition("]")[0]
-    return header if header.count(":") > 1 else header.partition(":")[0]
+    return host_of(header.strip().lower())
 
 
 def own_names() -> set[str]:
@@ -88,13 +87,9 @@ def parse_listen(text: str) -> tuple[str, int]:
     >>> parse_listen("127.0.0.1:8379"), parse_listen("[::1]:0"), parse_listen("8379")
     (('127.0.0.1', 8379), ('::1', 0), ('127.0.0.1', 8379))
     """
-    host, colon, port = text.rpartition(":")
-    if not colon:
-        host = "127.0.0.1"
-    if host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
-    elif ":" in host:
+    host, port = split_host_port(text) if ":" in text else ("127.0.0.1", text)
+    if ":" in host and not text.startswith("["):
         raise ValueError("write an IPv6 address in brackets: [::1]:8379")
-    if not port.isascii() or not port.isdecimal() or int(port) > 65535:
+    if not is_port(port):
         raise ValueError("expected an address and a port, such as 127.0.0.1:8379")
     return host or "0.0.0.0", int(port)

@@ -9,6 +9,7 @@ from typing import Self
 from tornado.httpserver import HTTPServer
 from tornado.netutil import bind_sockets
 
+from kvserver.system.host_port import join_host_port
 from kvserver.system.tcp import configure_tcp
 from recipes.ctl.console.application import make_application
 from recipes.ctl.console.options import Options
@@ -39,7 +40,7 @@ class Console:
         """The console's URL for browsers on this machine."""
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self._options.host, self._options.host)
         scheme = "https" if self._options.cert_file else "http"
-        return f"{scheme}://{f'[{host}]' if ':' in host else host}:{self.port}/"
+        return f"{scheme}://{join_host_port(host, self.port)}/"
 
     def url_with_token(self, *, single_use: bool = False) -> str:
         """Return a URL whose token lets a visitor act with the console's credentials. The console must be running."""

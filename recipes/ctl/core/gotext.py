@@ -10,6 +10,8 @@ import json
 import re
 from contextlib import suppress
 
+from kvserver.system.go_duration import parse_nanoseconds
+
 INT64_MIN, INT64_MAX = -(1 << 63), (1 << 63) - 1
 UINT64_MAX = (1 << 64) - 1
 
@@ -116,39 +118,13 @@ def parse_bool(text: str) -> bool:
     raise ValueError(f"strconv.ParseBool: parsing {quote(text)}: invalid syntax")
 
 
-_UNITS = {"ns": 1, "us": 1000, "µs": 1000, "μs": 1000, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
-
-
 def parse_duration(text: str) -> int:
     """Parse a duration such as ``1.5h3m2us`` into nanoseconds.
 
     Raises:
         ValueError: The input is invalid. The message matches Go's.
-
-    >>> parse_duration("1m1.5s")
-    61500000000
     """
-    invalid = f"time: invalid duration {quote(text)}"
-    rest = text[1:] if text[:1] in ("+", "-") else text
-    if rest == "0":
-        return 0
-    if not rest:
-        raise ValueError(invalid)
-    total = 0
-    for number, unit in re.findall(r"(?=.)([0-9.]*)([^0-9.]*)", rest, re.DOTALL):
-        if not number.strip(".") or number.count(".") > 1:
-            raise ValueError(invalid)
-        if not unit:
-            raise ValueError(f"time: missing unit in duration {quote(text)}")
-        if unit not in _UNITS:
-            raise ValueError(f"time: unknown unit {quote(unit)} in duration {quote(text)}")
-        whole, _, fraction = number.partition(".")
-        total += int(whole or "0") * _UNITS[unit]
-        if fraction:
-            total += int(fraction) * _UNITS[unit] // 10 ** len(fraction)
-    if total > INT64_MAX:
-        raise ValueError(invalid)
-    return -total if text[0] == "-" else total
+    return parse_nanoseconds(text, quote)
 
 
 def format_duration(nanoseconds: int) -> str:

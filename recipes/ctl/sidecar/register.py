@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 
+from kvserver.system.host_port import PORT_MAX, join_host_port
 from recipes._runtime.instance import Status
 from recipes._runtime.lifecycle import first_of
 from recipes.client.client import Client
@@ -28,10 +29,8 @@ from recipes.discovery.network_check import CHECK_SHARE_MAX, Probe
 from recipes.discovery.own_address import (
     ADDRESS_POLL_SECONDS,
     LOOPBACK,
-    PORT_MAX,
     confirmed_host,
     is_bare_host,
-    join_host_port,
     next_host,
     wait_for_own_host,
 )

@@ -11,6 +11,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from kvserver.system.host_port import split_host_port
+
 PORTS_VARIABLE = "RECIPES_TEMPORARY_STORE_PORTS"
 
 _lock = threading.Lock()
@@ -26,7 +28,7 @@ def is_temporary(port: int) -> bool:
 @contextmanager
 def temporary_store(endpoint: str) -> Iterator[None]:
     """List the store at ``host:port`` as temporary."""
-    port = endpoint.rpartition(":")[2]
+    _, port = split_host_port(endpoint)
     with _lock:
         _own_ports.add(port)
         _list_ports(_listed_ports() | {port})

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client
-from recipes._runtime.environment import split_endpoints
+from recipes._runtime.environment import endpoints_conflict, is_default_endpoint, names_two_clusters, split_endpoints
 from recipes.client.transport.endpoints import Endpoint, parse_endpoints
 
 
@@ -102,3 +102,25 @@ def test_list_of_kvctl_hides_a_password_that_contains_a_separator(password: str)
     assert split_endpoints(f"b:2,http://ada:{password}@a:1,c:3") == ["b:2", "http://ada:<secret>@a:1", "c:3"]
     with pytest.raises(ValueError, match=r"ada:<secret>@a:1.*KVCTL_USER"):
         split_endpoints(f"http://ada:{password}@a:1")
+
+
+@pytest.mark.parametrize("text", ["::1", "::1:2379", "[::1", "[::1]x", "a:٣", ":1", "unix:///run/kv.sock"])
+def test_parse_endpoints_rejects_an_ambiguous_address_and_a_unix_socket(text: str) -> None:
+    with pytest.raises(ValueError, match="is invalid"):
+        parse_endpoints(text)
+
+
+def test_endpoint_ignores_letter_case_except_in_an_ipv6_zone() -> None:
+    assert parse_endpoints("HTTPS://Store,[fe80::1%Eth0]") == (
+        Endpoint("store", 2379, True),
+        Endpoint("fe80::1%Eth0", 2379),
+    )
+
+
+@pytest.mark.parametrize("text", ["127.0.0.1", "localhost", "http://LOCALHOST/"])
+def test_endpoint_without_a_port_names_the_same_server_as_with_the_default_port(text: str) -> None:
+    environ = {"KVCTL_ENDPOINTS": text, "ETCDCTL_ENDPOINTS": "127.0.0.1:2379"}
+    assert is_default_endpoint(text)
+    assert not names_two_clusters(environ)
+    assert not endpoints_conflict(environ)
+    assert names_two_clusters(environ | {"ETCDCTL_ENDPOINTS": "127.0.0.1:2479"})

@@ -76,6 +76,6 @@ class ClusterAccess:
 
     def endpoint(self, address: str) -> Endpoint:
         """Parse a configured address or a member's URL."""
-        endpoint = parse_address(address, tls=self.tls is not None)
+        endpoint = parse_address(address, tls=self.tls is not None, is_lenient=True)
         tls_always = self.tls is not None if self.base is None else self.base.tls_always
         return replace(endpoint, tls=True) if tls_always and not isinstance(endpoint, EmbeddedEndpoint) else endpoint
