@@ -1,3 +1,4 @@
+# The security contexts satisfy the "restricted" level of the Pod Security Standards.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -22,25 +23,30 @@ spec:
   backoffLimit: 0
   template:
     spec:
+      securityContext: {runAsNonRoot: true, runAsUser: 10001, seccompProfile: {type: RuntimeDefault}}
       restartPolicy: Never
       initContainers:
         - name: migrate
           image: registry.example.com/shop:1
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [alembic, upgrade, head]
           envFrom: [{secretRef: {name: shop-database}}]
         - name: prices
           image: registry.example.com/shop:1
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [kvctl, config, publish, config/pricing-git, prices.json, --if-changed]
           envFrom: [{configMapRef: {name: shop}}]
           volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
       containers:
         - name: plan
           image: registry.example.com/shop:1
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [kvctl, plan, --strict, "shop.web:svc"]
           envFrom: [{configMapRef: {name: shop}}, {secretRef: {name: shop-database}}]
           volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
         - name: plan-pricing
           image: registry.example.com/shop:1
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [kvctl, plan, --strict, "pricing:svc"]
           envFrom: [{configMapRef: {name: shop}}]
           volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
@@ -59,10 +65,12 @@ spec:
       labels: {app: shop-web}
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8000"}
     spec:
+      securityContext: {runAsNonRoot: true, runAsUser: 10001, seccompProfile: {type: RuntimeDefault}}
       terminationGracePeriodSeconds: 45
       containers:
         - name: web
           image: registry.example.com/shop:1
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [uvicorn, "shop.web:app", --host=0.0.0.0, --port=8000]
           envFrom: [{configMapRef: {name: shop}}, {secretRef: {name: shop-database}}]
           volumeMounts:
@@ -99,10 +107,12 @@ spec:
       labels: {app: shop-worker}
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9464"}
     spec:
+      securityContext: {runAsNonRoot: true, runAsUser: 10001, seccompProfile: {type: RuntimeDefault}}
       terminationGracePeriodSeconds: 45 # running jobs finish first
       containers:
         - name: worker
           image: registry.example.com/shop:1
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [kvctl, serve, "shop.service:svc", --probes=9464]
           startupProbe: # the port opens once the application is imported
             httpGet: {path: /livez, port: 9464}
@@ -135,10 +145,12 @@ spec:
       labels: {app: pricing}
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8000"}
     spec:
+      securityContext: {runAsNonRoot: true, runAsUser: 10001, seccompProfile: {type: RuntimeDefault}}
       terminationGracePeriodSeconds: 45
       containers:
         - name: pricing
           image: registry.example.com/shop:1
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [uvicorn, "pricing:app", --host=0.0.0.0, --port=8000]
           envFrom: [{configMapRef: {name: shop}}]
           volumeMounts:

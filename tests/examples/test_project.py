@@ -53,3 +53,18 @@ def test_kubernetes_manifest_runs_the_plan_and_the_commands_of_the_compose_file(
     assert commands.pop("plan") == ["kvctl", "plan", "--strict", "shop.web:svc"]
     assert commands.pop("plan-pricing") == ["kvctl", "plan", "--strict", "pricing:svc"]
     assert commands == {name: SERVICES[name]["command"] for name in ("migrate", "prices", "web", "worker", "pricing")}
+
+
+@pytest.mark.parametrize("manifest", ["project", "deploy"])
+def test_example_pods_satisfy_the_restricted_pod_security_standard(manifest: str) -> None:
+    resources = yaml.safe_load_all((PROJECT.parent / manifest / "kubernetes.yaml").read_text())
+    pods = [each["spec"]["template"]["spec"] for each in resources if "template" in each.get("spec", {})]
+    assert pods
+    for pod in pods:
+        assert {kind for volume in pod["volumes"] for kind in volume} <= {"name", "secret", "emptyDir"}
+        for container in pod.get("initContainers", []) + pod["containers"]:
+            context = pod["securityContext"] | container["securityContext"]
+            assert context["runAsNonRoot"]
+            assert context["seccompProfile"] == {"type": "RuntimeDefault"}
+            assert context["allowPrivilegeEscalation"] is False
+            assert context["capabilities"] == {"drop": ["ALL"]}
