@@ -1,4 +1,4 @@
-"""Runs the README's sample with the commands that follow it, and checks the output that their comments promise."""
+"""Runs the README's sample with the commands that follow it, and checks the output that it promises."""
 
 from __future__ import annotations
 
@@ -31,12 +31,17 @@ def running_sample(directory: Path, environment: Mapping[str, str], seconds: int
 
     Each step may take ``seconds``. The background commands and the embedded server are killed when the block ends.
     """
-    blocks = CODE.findall((ROOT / "README.md").read_text())
+    readme = (ROOT / "README.md").read_text()
+    blocks = CODE.findall(readme)
     [sample] = [code for kind, code in blocks if kind == "python"]
     (directory / "greeter.py").write_text(sample)
     session = "".join(code for kind, code in blocks if kind == "shell" and "greeter" in code)
+    [printed_first] = re.findall(r"Once it has printed `(.*?)` and `(.*?)`", readme)
+    [promised] = re.findall(r"It responds with `(.*?)` and `(.*?)`, and prints `(.*?)` and `(.*?)`", readme)
+    results = zip(promised[:2], promised[2:], strict=True)
+    session = "\n".join([*printed_first, session.replace(" &\n", "\n")])
     session = session.replace("8000", "{0}").replace("8001", "{1}").format(free_port(), free_port())
-    (export, _), (serve, leading), (register, discovered), *others = re.findall(r"(?m)^(.*?)(?: &)? +# (.*)", session)
+    leading, discovered, export, serve, register, *others = session.splitlines()
     endpoint = export.removeprefix("export KVCTL_ENDPOINTS=")
     data_dir = (directory / endpoint.removeprefix("embedded:")).resolve()
     environment = {**environment, "KVCTL_ENDPOINTS": endpoint, "KVCTL_COMMAND_TIMEOUT": f"{seconds}s"}
@@ -62,9 +67,9 @@ def running_sample(directory: Path, environment: Mapping[str, str], seconds: int
         expect(leading)
         start(register)
         expect(discovered)
-        for command, comment in others:
+        for command in others:
             if command.startswith("curl -X POST "):
-                promised_response, line = comment.split("; ")
+                promised_response, line = next(results)
                 # The main test suite must not need curl.
                 with urlopen(command.split()[-1], data=b"", timeout=seconds) as response:
                     assert response.read().decode() == f"{promised_response}\n"

@@ -60,11 +60,11 @@ class Project:
         self._environment = {**os.environ, "PATH": path, "KVCTL_COMMAND_TIMEOUT": "60s"}
 
     def type(self, line: str) -> str:
-        words = shlex.split(line, comments=True)
-        if line.endswith("# keeps running"):
-            self.workers.append(subprocess.Popen(words, cwd=self.directory, env=self._environment))
-            return ""
-        return subprocess.check_output(words, cwd=self.directory, env=self._environment, text=True)
+        return subprocess.check_output(shlex.split(line), cwd=self.directory, env=self._environment, text=True)
+
+    def start(self, line: str) -> None:
+        """Type a command that keeps running."""
+        self.workers.append(subprocess.Popen(shlex.split(line), cwd=self.directory, env=self._environment))
 
     def append(self, name: str, text: str) -> None:
         with open(self.directory / name, "a") as file:
@@ -96,14 +96,14 @@ def test_new_django_project_runs_its_first_task_and_survives_a_killed_worker(pro
     migrate, start_worker = use.splitlines()
 
     project.type(migrate)
-    project.type(start_worker)
+    project.start(start_worker)
     result_id = project.shell(enqueue)
     assert project.shell(PRINT_RETURN_VALUE.format(task="send_invoice", id=result_id)) == "sent invoice 7"
 
     result_id = project.shell("from shop.tasks import hang_once; print(hang_once.enqueue().id)")
     until((project.directory / "hanging").exists)
     project.workers[0].kill()
-    project.type(start_worker)
+    project.start(start_worker)
     assert int(project.shell(PRINT_RETURN_VALUE.format(task="hang_once", id=result_id))) > 1
     project.workers[1].terminate()
     assert project.workers[1].wait(SECONDS_MAX) == 0

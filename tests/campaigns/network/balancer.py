@@ -60,6 +60,7 @@ http {{
     server {{
         listen {address} http2;
         client_body_timeout 1h;
+        client_max_body_size 0;
         location / {{
             grpc_pass grpcs://members;
             grpc_ssl_certificate {identity};

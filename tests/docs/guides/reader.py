@@ -1,9 +1,9 @@
-"""Somebody who follows guides: types each block of commands as printed, on the machine that its first line names.
+"""Somebody who follows guides: types each block of commands as printed, on the machine that the line above it names.
 
-- ``# on node1``, ``# on every member`` (at the same time), ``# on each member in turn``, ``# on every machine``; a
+- ``*On node1:*``, ``*On every member:*`` (at the same time), ``*On each member in turn:*``, ``*On every machine:*``; a
   block without such a line is for the workstation.
-- A line ``NAME=... ADDRESS=...`` gets the machine's own values, as its comment tells the reader.
-- A command that ends with ``# keeps running`` gets a terminal of its own.
+- A line ``NAME=... ADDRESS=...`` gets the machine's own values, as the page tells the reader.
+- Below ``<!-- keeps running -->``, a block's last command gets a terminal of its own.
 - In a ``console`` block a command fails if, and only if, the page shows an error below it.
 """
 
@@ -19,6 +19,7 @@ from tests.tools.pages import CODE, ROOT, TAKEN, anchor
 
 DOCS = ROOT / "docs"
 SHELLS = ("sh", "shell", "bash", "console")
+MARKED_CODE = re.compile(rf"^(?:\*On ([^\n]+):\*\n)?(<!-- keeps running -->\n)?{CODE.pattern}", CODE.flags)
 
 
 def page_of(name: str) -> Path:
@@ -40,8 +41,17 @@ def text_of(section: str) -> str:
 
 
 def blocks(section: str) -> list[str]:
-    """Return the blocks of commands of a section."""
-    return [code for kind, code in CODE.findall(text_of(section)) if kind in SHELLS]
+    """Return the blocks of commands of a section, with their markers as the comments that :class:`Reader` follows.
+
+    Those are a first line such as ``# on node1``, and ``# keeps running`` after a command.
+    """
+    found = []
+    for machine, keeps_running, kind, code in MARKED_CODE.findall(text_of(section)):
+        if kind in SHELLS:
+            first_line = f"# on {machine}\n" if machine else ""
+            ending = " # keeps running\n" if keeps_running else "\n"
+            found.append(first_line + code.removesuffix("\n") + ending)
+    return found
 
 
 class Reader:

@@ -132,8 +132,8 @@ def test_documented_nginx_haproxy_dns_and_php_integration_steps_work(reader: Rea
 @long
 @pytest.mark.parametrize("by_name", [False, True])
 def test_three_readme_commands_start_a_three_member_tls_cluster(reader: Reader, by_name: bool) -> None:
-    section = sections(DOCS.parent / "README.md")["README#run-it-on-three-machines"]
-    create, join, use = re.findall(r"(?m)^(.*?) +# ", section)
+    [block] = blocks("README#run-it-on-three-machines")
+    create, join, use = block.splitlines()
     reader.desk.run(f"{create}; for n in 1 2 3; do scp join.token 10.0.0.$n:/root/; done")
     if by_name:
         hosts = "echo multi on > /etc/host.conf; for n in 1 2 3; do echo 10.0.0.$n all >> /etc/hosts; done"
