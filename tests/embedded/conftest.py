@@ -9,7 +9,6 @@ from kvserver.system.embedded_files import IDLE_VARIABLE
 from recipes.client.embedded import launch
 from tests.platforms import macos
 from tests.support.embedded import end_servers
-from tests.support.platforms import SIMULATES_MACOS
 
 
 @pytest.fixture
@@ -32,9 +31,3 @@ def on_macos(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Monke
     """Runs the servers that this process starts in the simulation of macOS."""
     python = macos.interpreter(tmp_path_factory.mktemp("macos"))
     monkeypatch.setattr(launch, "_interpreter", lambda: python)
-
-
-@pytest.fixture(autouse=True)
-def _platform(request: pytest.FixtureRequest) -> None:
-    if SIMULATES_MACOS:
-        request.getfixturevalue("on_macos")

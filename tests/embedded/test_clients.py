@@ -6,7 +6,6 @@ import asyncio
 import io
 import os
 import stat
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -23,12 +22,12 @@ from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.alerts.monitor import Monitor
 from tests.recipes.ctl.console.form_client import FormClient
 from tests.support.embedded import end_servers, log_of, server_pid, start_count
-from tests.support.platforms import needs_file_modes
+from tests.support.platforms import needs_file_modes, needs_linux
 from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.processes
 
-linux_only = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+linux_only = needs_linux("/proc")
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ from tests.embedded import programs
 from tests.examples.test_frameworks import EXAMPLES, program
 from tests.platforms.pythons import ROOT
 from tests.support.embedded import is_running, kill_server, log_of, server_pid, server_processes, start_count
-from tests.support.platforms import needs_fork, needs_signals, not_on_windows
+from tests.support.platforms import LINUX, needs_fork, needs_signals, not_on_windows
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
@@ -123,7 +123,7 @@ print(lock.closed)
 
 def container() -> list[str]:
     command = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
-    if not shutil.which("unshare") or subprocess.run([*command, "true"]).returncode:
+    if not LINUX or not shutil.which("unshare") or subprocess.run([*command, "true"]).returncode:
         pytest.skip("cannot create a PID namespace")
     return command
 

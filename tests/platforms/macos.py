@@ -2,7 +2,7 @@
 
 With ``TESTS_MACOS=1``, pytest and ``make demo`` call :func:`simulate` in all their Python processes, through
 ``macos_site``. ``python macos.py -m MODULE ARGUMENTS`` also simulates the clocks and the descriptor limits, and that is
-how the tests start embedded servers. None of this is a substitute for a run on a Mac.
+how their embedded servers run. None of this is a substitute for a run on a Mac.
 """
 
 from __future__ import annotations
@@ -29,6 +29,9 @@ F_FULLFSYNC = 51
 
 SITE = Path(__file__).with_name("macos_site")
 """With this directory on ``PYTHONPATH``, a process starts in the simulation."""
+
+_PYTHON_VARIABLE = "TESTS_MACOS_PYTHON"
+"""Names the real interpreter for ``macos_site/python``."""
 
 _SO_ATTACH_FILTER = 26
 _SO_DETACH_FILTER = 27
@@ -155,10 +158,22 @@ class _SysOnMacos(ModuleType):
     def platform(self, name: str) -> None:
         vars(self)["platform"] = name
 
+    @property
+    def executable(self) -> str:
+        """An embedded server must run in the simulation if its client does, or they disagree about its address."""
+        real = vars(self)["executable"]
+        starts_server = sys._getframe(1).f_globals.get("__name__") == "recipes.client.embedded.launch"
+        return str(SITE / "python") if starts_server and real == os.environ.get(_PYTHON_VARIABLE) else real
+
+    @executable.setter
+    def executable(self, path: str) -> None:
+        vars(self)["executable"] = path
+
 
 def simulate() -> None:
     """Give this process the platform name, the file calls and the sockets of macOS. Idempotent."""
     if type(sys) is ModuleType:
+        os.environ[_PYTHON_VARIABLE] = sys.executable
         sys.__class__ = _SysOnMacos
         _simulate_files()
         _simulate_sockets()

@@ -8,8 +8,7 @@ import sys
 import pytest
 
 WINDOWS = sys.platform == "win32"
-SIMULATES_MACOS = bool(os.environ.get("TESTS_MACOS"))
-LINUX = sys.platform == "linux" and not SIMULATES_MACOS
+LINUX = sys.platform == "linux" and not os.environ.get("TESTS_MACOS")
 
 
 def not_on_windows(reason: str) -> pytest.MarkDecorator:
