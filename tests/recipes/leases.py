@@ -13,6 +13,7 @@ from recipes import Client
 from recipes.client.lease_reuse import Spare, SpareLeases
 from recipes.client.transport.keepalive import LeaseKeeper
 from recipes.client.types import LeaseLike, lease_id_of
+from recipes.ctl.inventory.queue_retries import RECENT_SECONDS
 from recipes.jobs.work.work import KEEP_RESULTS
 from tests.support import as_user
 
@@ -26,8 +27,11 @@ def in_use(leases: Iterable[int]) -> set[int]:
 
 
 def expires_results(ttl: int) -> bool:
-    """Return whether a lease's remaining time is that of a pool's results, which outlast their test by default."""
-    return KEEP_RESULTS - 3600 < ttl < 2 * KEEP_RESULTS
+    """Return whether a lease's remaining time is that of a pool's results, or of a queue's saved failures.
+
+    Both are meant to outlast their test.
+    """
+    return KEEP_RESULTS - 3600 < ttl < 2 * KEEP_RESULTS or RECENT_SECONDS - 120 < ttl <= RECENT_SECONDS
 
 
 async def revoke_unannounced(client: Client, lease: LeaseLike) -> None:

@@ -24,7 +24,7 @@ from recipes.ctl.inventory.queue_activity import read_states
 from recipes.ctl.inventory.queue_state import QueueState
 from recipes.ctl.inventory.queues import queue_names
 from recipes.ctl.inventory.task_results import TaskResults, read_task_results
-from recipes.ctl.operations.jobs import discard_dead, run_retries_now
+from recipes.ctl.operations.jobs import discard_dead, retry_dead, run_retries_now
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue
 from recipes.jobs.queue.store import QueueStore
 
@@ -72,7 +72,7 @@ def retry(invocation: Invocation) -> None:
     if invocation.flags.on("waiting"):
         _retry_waiting(invocation, name, ids)
         return
-    count = connected(invocation, lambda client: Queue(client, name).retry(*ids))
+    count = connected(invocation, lambda client: retry_dead(QueueStore(client, name), ids))
     if not count:
         warn_of_unknown_queue(invocation, name)
     if count < len(set(ids)):

@@ -27,7 +27,7 @@ from recipes.ctl.inventory.jobs import (
 )
 from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.summaries import brief
-from recipes.jobs.queue.cancel import cancel_job
+from recipes.ctl.operations import jobs as job_actions
 from recipes.jobs.queue.listing import ListedJob, read_page
 from recipes.jobs.queue.search import origin_of
 from recipes.jobs.queue.store import QueueStore
@@ -66,7 +66,7 @@ def cancel(invocation: Invocation) -> None:
     if len(invocation.words) != 2:
         raise bad_args("queue cancel requires a queue name and a job ID")
     queue, job_id = invocation.words
-    result = connected(invocation, lambda client: cancel_job(QueueStore(client, queue), job_id))
+    result = connected(invocation, lambda client: job_actions.cancel(QueueStore(client, queue), job_id))
     text = readable(f"job {job_id} of queue {queue} {CANCEL_OUTCOMES[result]}")
     if invocation.printer().name == "json":
         print_json(invocation, {"queue": queue, "id": job_id, "result": result.value})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime
 
 from kvserver.system.textfile import readable as readable
@@ -11,6 +12,18 @@ from recipes._core.quantities import many as many
 from recipes._core.quantities import size as size
 from recipes.ctl.inventory.summaries import handler_counts as handler_counts
 from recipes.ctl.inventory.timeline import Span
+
+_UNCLEAR_SPACE = re.compile(r"(?<![^ /]) | (?![^ /])|[^\S ]|␣")
+"""Matches every space but a single, plain one between two words, and the character that stands for such a space."""
+
+
+def visible(name: str | bytes) -> str:
+    r"""Like ``readable``, for a name. It also shows the spaces that a browser would drop, merge or make look alike.
+
+    >>> visible("a b"), visible(" a  b "), visible("a /b"), visible("a\xa0b")
+    ('a b', '␣a␣␣b␣', 'a␣/b', 'a\\u00a0b')
+    """
+    return _UNCLEAR_SPACE.sub(lambda found: "␣" if found[0] == " " else f"\\u{ord(found[0]):04x}", readable(name))
 
 
 def left(seconds: int, granted: int) -> str:

@@ -75,8 +75,7 @@ class Resource:
             creation order.
         released_at: When a key was last deleted; for a lock, when it was last released.
         consumer_seen_at: When a queue's consumer last gave up a claim or its place in the wait list.
-        finished_revision: A lower bound on the revision at which a job last left a queue, or 0 if no job was seen to
-            leave.
+        succeeded_revision: A lower bound on the revision at which a queue's job last succeeded, or 0 if none was seen.
         backlog: The latest count of its bulk parts.
         is_stale: Whether the backlog may have changed since that count.
         recount_at: The earliest monotonic time of the next count.
@@ -89,7 +88,7 @@ class Resource:
     parts: defaultdict[str, dict[str, KnownKey]] = field(default_factory=lambda: defaultdict(dict))
     released_at: float = 0.0
     consumer_seen_at: float = 0.0
-    finished_revision: int = 0
+    succeeded_revision: int = 0
     backlog: Backlog = field(default_factory=lambda: _NO_BACKLOG)
     is_stale: bool = False
     recount_at: float = 0.0
@@ -150,14 +149,13 @@ class Catalog:
             for queue in self._resources[RecipeKind.QUEUE].values():
                 queue.is_inbox |= queue.namespace == new.namespace and queue.name.startswith(f"{new.name}@")
 
-    def delete(self, role: KeyRole, now: float, revision: int = 0) -> None:
-        """Record a deleted key."""
+    def delete(self, role: KeyRole, now: float, acked: int = 0) -> None:
+        """Record a deleted key. ``acked`` is the revision if the deletion has acknowledged a job."""
         resource = self.find(role.kind, role.namespace, role.name)
         if resource is None:
             return
         resource.is_stale = role.kind in COUNTED_KINDS
-        if role.kind is RecipeKind.QUEUE and role.part == "tries":
-            resource.finished_revision = revision
+        resource.succeeded_revision = acked or resource.succeeded_revision
         if role.rest not in (keys := resource.parts[role.part]):
             return
         if role.kind is not RecipeKind.LOCK or role.rest == next(iter(keys)):

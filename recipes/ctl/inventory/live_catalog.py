@@ -38,7 +38,7 @@ from recipes.ctl.inventory.catalog import READ_PARTS, Catalog, Resource
 from recipes.ctl.inventory.deleted_configurations import has_readers_and_history, is_deleted
 from recipes.ctl.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, role_of
 from recipes.ctl.inventory.locks import GETS_MAX
-from recipes.ctl.inventory.queues import has_finished_job
+from recipes.ctl.inventory.queues import AckDetector, has_succeeded
 from recipes.ctl.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
 from recipes.ctl.inventory.statistics import shards_of
 from recipes.ctl.inventory.stored_schedules import schedules_backlog
@@ -103,6 +103,7 @@ class LiveCatalog(WatchSink):
         self._wake = asyncio.Event()
         self._revision = 0
         self._timeline = Timeline()
+        self._acks = AckDetector()
         self.catalog = Catalog()
         self.refused: dict[str, RefusedConfiguration] = {}
         self.deleted: set[str] = set()
@@ -237,10 +238,10 @@ class LiveCatalog(WatchSink):
         self.catalog.counted(resource, backlog, time.time())
 
     async def _read_history(self, queue: Resource) -> None:
-        """Find out whether a job has finished between a queue's recent failures and the start of the watch."""
+        """Find out whether a job has succeeded between a queue's recent failures and the start of the watch."""
         since = queue.backlog.retries.since
-        if since and await if_permitted(has_finished_job(self._client_of(queue), queue.name, since), False):
-            queue.finished_revision = max(queue.finished_revision, since + 1)
+        if since and await if_permitted(has_succeeded(self._client_of(queue), queue.name, since), False):
+            queue.succeeded_revision = max(queue.succeeded_revision, since + 1)
 
     def _client_of(self, resource: Resource) -> Client:
         return self._client.namespaced(to_bytes(resource.namespace)) if resource.namespace else self._client
@@ -299,8 +300,10 @@ class LiveCatalog(WatchSink):
                 continue
             self._revision = max(self._revision, kv.mod_revision)
             self._wake.set()
-            if event.type == kv_pb2.Event.DELETE:
-                self.catalog.delete(role, now, kv.mod_revision)
+            is_deletion = event.type == kv_pb2.Event.DELETE
+            is_ack = self._acks.completes_ack(key, kv.mod_revision, is_deletion=is_deletion)
+            if is_deletion:
+                self.catalog.delete(role, now, kv.mod_revision if is_ack else 0)
             else:
                 self.catalog.put(role, kv, now)
             if role.kind is RecipeKind.CONFIGURATION:

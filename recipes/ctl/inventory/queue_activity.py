@@ -18,7 +18,7 @@ from recipes.ctl.inventory.backlog import Backlog, queue_backlog, written_by
 from recipes.ctl.inventory.catalog import Catalog, Resource
 from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.queue_state import Observation, QueueState, queue_states
-from recipes.ctl.inventory.queues import QUEUES_CONCURRENT_MAX, has_finished_job, is_being_claimed
+from recipes.ctl.inventory.queues import QUEUES_CONCURRENT_MAX, has_succeeded, is_being_claimed
 from recipes.ctl.inventory.roster import Roster
 from recipes.ctl.inventory.workers import read_roster, roster_in
 
@@ -37,7 +37,7 @@ async def read_states(client: Client, names: Sequence[str]) -> dict[str, QueueSt
     async def observe(name: str) -> Observation:
         state = states[name]
         has_consumer = state.no_worker is not None and await is_being_claimed(client, name)
-        has_recovered = state.is_failing and await has_finished_job(client, name, state.retries.since)
+        has_recovered = state.is_failing and await has_succeeded(client, name, state.retries.since)
         return Observation(backlogs[name], now, has_consumer, has_recovered)
 
     return queue_states(dict(zip(states, await asyncio.gather(*map(observe, states)), strict=True)), roster)
@@ -82,5 +82,5 @@ def _observation(queue: Resource, now: float) -> Observation:
         at=queue.backlog.read_at if queue.is_stale else now,
         # A worker's inbox always counts as having a consumer, because its jobs are meant to wait for that one worker.
         has_consumer=has_keys or had_consumer or queue.is_inbox,
-        has_recovered=queue.finished_revision > queue.backlog.retries.since,
+        has_recovered=queue.succeeded_revision > queue.backlog.retries.since,
     )

@@ -4,6 +4,7 @@ A queue with few attempt records has them all read, which is exact. Otherwise th
 earliest, for as long as they include retries. A generated id shows whether its job has moved, so few records are read.
 
 A run of recent dead letters counts among a queue's failures too, since a task that is not retried leaves nothing else.
+So do the failures that were saved before an operator dropped, cancelled or retried their jobs.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from recipes.client.txn import Get
-from recipes.jobs.queue.keys import DEAD, DELAYED, TRIES, id_in, segment_end
+from recipes.jobs.queue.keys import DEAD, DELAYED, LAST_FAILURES, TRIES, id_in, segment_end
 from recipes.jobs.queue.search import origin_of
 from recipes.jobs.queue.store import QueueStore, Tries
 
@@ -74,12 +75,18 @@ async def recent_dead_letters(store: QueueStore, dead: int, now: float) -> list[
     return recent if len(recent) >= DEAD_LETTERS_MIN else []
 
 
+async def saved_failures(store: QueueStore, now: float) -> list[Tries]:
+    """Return the record that sums up the failures before an operator's recent action, if there is one."""
+    saved = Tries.decode(await store.client.get(store.base + LAST_FAILURES))
+    return [saved] if saved.dead_at and now < saved.dead_at + RECENT_SECONDS else []
+
+
 async def read_retries(store: QueueStore, time_ms: int, dead: Sequence[Tries]) -> Retries:
-    """Return a queue's retries at a time. ``dead`` has the records of its recent dead letters."""
+    """Return a queue's retries at a time. ``dead`` has the records of its recent dead letters and saved failures."""
     not_due = store.delayed_key(time_ms + 1, 0, "")
     records = await store.client.range(store.base + TRIES, prefix=True, count_only=True)
     if not records.count:
-        return Retries()
+        return _summary(dead, 0, is_partial=False)
     if records.count > RECORDS_MAX:
         return await _from_delayed_keys(store, not_due, dead)
     found = await store.client.range(store.base + TRIES, prefix=True, limit=2 * RECORDS_MAX)

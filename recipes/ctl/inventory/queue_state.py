@@ -31,7 +31,7 @@ class Observation(NamedTuple):
         backlog: What was read from its keys.
         at: The Unix time up to which that is known to hold.
         has_consumer: Whether a consumer was seen apart from that, for example between two jobs.
-        has_recovered: Whether a job has finished since its recent failures began.
+        has_recovered: Whether a job has succeeded since its recent failures began.
     """
 
     backlog: Backlog

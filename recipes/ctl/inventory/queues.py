@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
-from recipes.client.types import KeyValue
+from recipes.client.types import KeyValue, WatchEvent
 from recipes.ctl.inventory.names import PAGE_KEYS, names_below
 from recipes.errors import CompactedError
 from recipes.jobs.queue.keys import (
@@ -110,27 +111,63 @@ async def claims(client: Client, queue: str) -> list[Claim]:
         limit *= 4
 
 
+class AckDetector:
+    """Recognizes acknowledgements in the watch events of queues.
+
+    Only an acknowledgement deletes a job's claim, its item and its attempt record in this order, in one revision and
+    with nothing between them. Dropping or cancelling a job deletes no claim first, and a failure writes the item again.
+    """
+
+    def __init__(self) -> None:
+        self._deleted: deque[tuple[str, int]] = deque(maxlen=3)
+
+    def completes_ack(self, key: str, revision: int, *, is_deletion: bool) -> bool:
+        """Take the next event, and return whether it is the last one of an acknowledgement."""
+        if not is_deletion:
+            self._deleted.clear()
+            return False
+        self._deleted.append((key, revision))
+        base = key.removesuffix(TRIES + id_in(key))
+        if len(self._deleted) < 3 or base == key:
+            return False
+        claim, (item, _), _ = self._deleted
+        return claim == (base + CLAIMS + id_in(key), revision) and item.startswith((base + READY, base + DELAYED))
+
+
 async def is_being_claimed(client: Client, queue: str) -> bool:
     """Return whether a queue has a claim, or gets one within a moment."""
     prefix = queue_base(queue) + CLAIMS
     found = await client.range(prefix, prefix=True, count_only=True)
-    return found.count > 0 or await _has_event(client, prefix, found.revision, puts=True)
+    return found.count > 0 or await _first_event(client, prefix, found.revision, lambda _: True, puts=True) > 0
 
 
-async def has_finished_job(client: Client, queue: str, after: int) -> bool:
-    """Return whether a job has left a queue after a revision. Unlike a failure, that deletes its attempt record."""
-    return await _has_event(client, queue_base(queue) + TRIES, after, puts=False)
+async def has_succeeded(client: Client, queue: str, after: int) -> bool:
+    """Return whether a job of a queue was acknowledged after a revision."""
+    acks = AckDetector()
+
+    def is_ack(event: WatchEvent) -> bool:
+        return acks.completes_ack(event.key, event.revision, is_deletion=event.is_delete)
+
+    # Search the deletions first, because the puts carry the values of all new jobs. Then confirm the result with the
+    # puts: on a full store, a failure deletes the same three keys, and differs only by a put between them.
+    found = await _first_event(client, queue_base(queue), after, is_ack, puts=False)
+    return found > 0 and await _first_event(client, queue_base(queue), found - 1, is_ack, puts=True) > 0
 
 
-async def _has_event(client: Client, prefix: str, after: int, *, puts: bool) -> bool:
+async def _first_event(
+    client: Client, prefix: str, after: int, matches: Callable[[WatchEvent], bool], *, puts: bool
+) -> int:
+    """Return the revision of the first matching event after a revision, or 0 if none arrives within a moment."""
     try:
         async with asyncio.timeout(WATCH_SECONDS):
             while True:
                 try:
                     async with client.watch(prefix, prefix=True, start_revision=after + 1, puts=puts) as events:
-                        await anext(events)
-                    return True
+                        async for event in events:
+                            if matches(event):
+                                return event.revision
+                    return 0
                 except CompactedError as error:
                     after = max(after + 1, error.compact_revision)
     except TimeoutError:
-        return False
+        return 0

@@ -1,23 +1,63 @@
-"""Runs waiting retries now, and discards dead letters."""
+"""An operator's actions on jobs: retry, cancel and discard.
+
+Each action removes or resets the attempt records that show that a queue is failing, although nothing has succeeded.
+So it first saves a summary of those failures, which counts like a recent dead letter.
+"""
 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Collection
 
+from recipes._core.handlers.redelivery import is_store_full
+from recipes._runtime.denied_requests import IfPermitted
 from recipes.client.txn import Delete, ModRevision
-from recipes.ctl.inventory.queue_retries import may_be_retry
-from recipes.jobs.queue.keys import DEAD, DELAYED, id_in, segment_end
+from recipes.ctl.inventory.backlog import queue_backlog
+from recipes.ctl.inventory.queue_retries import RECENT_SECONDS, may_be_retry
+from recipes.ctl.inventory.queues import has_succeeded
+from recipes.errors import ClientError
+from recipes.jobs.queue.cancel import CancelResult, cancel_job
+from recipes.jobs.queue.keys import DEAD, DELAYED, LAST_FAILURES, id_in, segment_end
+from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.search import PAGE_KEYS
 from recipes.jobs.queue.status import find_job
-from recipes.jobs.queue.store import QueueStore
+from recipes.jobs.queue.store import QueueStore, Tries
 
 DISCARDS_PER_TXN = 50
 """Each takes two of a txn's 128 operations."""
 
 
+async def _save_failures(store: QueueStore) -> None:
+    client = store.client
+    try:
+        with IfPermitted():
+            retries = (await queue_backlog(client, store.name)).retries
+            if retries.attempts and not await has_succeeded(client, store.name, retries.since):
+                summary = Tries(retries.attempts, retries.error, dead_at=int(time.time()))
+                lease = await client.grant_lease(RECENT_SECONDS)
+                await client.put(store.base + LAST_FAILURES, summary.encode(), lease=lease)
+    except ClientError as error:
+        # The action must go on without the summary, because it may be what frees space.
+        if not is_store_full(error):
+            raise
+
+
+async def cancel(store: QueueStore, job_id: str, *, created: int | None = None) -> CancelResult:
+    """Cancel a job, like :func:`~recipes.jobs.queue.cancel.cancel_job`."""
+    await _save_failures(store)
+    return await cancel_job(store, job_id, created=created)
+
+
+async def retry_dead(store: QueueStore, ids: Collection[str] = ()) -> int:
+    """Requeue the given dead letters, or all. Return their number."""
+    await _save_failures(store)
+    return await Queue(store.client, store.name).retry(*ids)
+
+
 async def run_retries_now(store: QueueStore, ids: Collection[str] = ()) -> int:
     """End the backoff of the given waiting retries, or of all. Return their number. Their attempts stay counted."""
+    await _save_failures(store)
     if ids:
         return sum([await _run_retry_now(store, job_id) for job_id in set(ids)])
     count = 0
@@ -49,6 +89,7 @@ async def discard_dead(store: QueueStore, job_id: str = "", *, until: float = ma
 
     A dead letter that was written after revision ``until`` is not deleted.
     """
+    await _save_failures(store)
     if job_id:
         job = await find_job(store, job_id, thorough=True)
         return int(job is not None and job.is_dead and job.item.mod_revision <= until and await job.remove())

@@ -13,7 +13,8 @@ from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.revision_ages import ages
 from recipes.ctl.console.urls import RequestError
 from recipes.ctl.inventory.jobs import CANCEL_OUTCOMES, NO_RECORD, locate_job, read_job, read_values, running_jobs
-from recipes.jobs.queue.cancel import CancelResult, cancel_job
+from recipes.ctl.operations.jobs import cancel
+from recipes.jobs.queue.cancel import CancelResult
 from recipes.jobs.queue.keys import QUEUES, queue_base
 from recipes.jobs.queue.listing import STATES, ListedJob, read_page
 from recipes.jobs.queue.status import read_stats
@@ -129,6 +130,6 @@ async def change(ctx: RequestContext) -> Page | Done:
         )
         if question is not None:
             return question
-        result = await cancel_job(QueueStore(ctx.recipes, queue), job_id, created=created)
+        result = await cancel(QueueStore(ctx.recipes, queue), job_id, created=created)
     has_failed = result in (CancelResult.DEAD, CancelResult.NOT_FOUND)
     return Done(f"Job {job_id} {CANCEL_OUTCOMES[result]}.", ctx.link(PATH, queue=queue), has_failed=has_failed)

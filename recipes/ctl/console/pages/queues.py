@@ -6,7 +6,7 @@ import asyncio
 import time
 
 from recipes.ctl.console.confirmation import SEEN, ask, is_confirmed
-from recipes.ctl.console.formatting import many, readable
+from recipes.ctl.console.formatting import many, visible
 from recipes.ctl.console.pages.jobs import valid_arguments, with_previews
 from recipes.ctl.console.pagination import cursor_pager, paged
 from recipes.ctl.console.recipe_alerts import elsewhere
@@ -20,10 +20,10 @@ from recipes.ctl.inventory.leases import lease_ttls
 from recipes.ctl.inventory.queue_activity import read_states
 from recipes.ctl.inventory.queues import claims, queue_names
 from recipes.ctl.inventory.summaries import brief
-from recipes.ctl.operations.jobs import discard_dead, run_retries_now
+from recipes.ctl.operations.jobs import discard_dead, retry_dead, run_retries_now
 from recipes.jobs.queue.keys import DEAD, QUEUES
 from recipes.jobs.queue.listing import read_page
-from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue
+from recipes.jobs.queue.queue import DEAD_ITEMS_MAX
 from recipes.jobs.queue.store import QueueStore
 
 
@@ -59,7 +59,7 @@ async def _show_queue(ctx: RequestContext, store: QueueStore) -> Page:
         after = ""
         dead = await read_page(store, state="dead", limit=DEAD_ITEMS_MAX)
     if name not in states:
-        raise RequestError(f"You may read only a part of queue {readable(name)}.")
+        raise RequestError(f"You may read only a part of queue {visible(name)}.")
     state = states[name]
     details = {
         "pager": cursor_pager(ctx, len(dead.jobs), state.counts.dead, dead.cursor, is_first=not after),
@@ -83,18 +83,17 @@ async def change(ctx: RequestContext) -> Page | Done:
     name = ctx.query.text("queue")
     form = ctx.form
     with valid_arguments():
-        queue = Queue(ctx.recipes, name)
+        store = QueueStore(ctx.recipes, name)
     after = ctx.query.text("after")
     address = ctx.link("/queues", queue=name, after=after, **{"from": ctx.query.text("from")})
     if "run" in form:
-        count = await run_retries_now(QueueStore(ctx.recipes, name))
-        return Done(f"{many(count, 'retry is', 'retries are')} due now in {readable(name)}.", address)
+        count = await run_retries_now(store)
+        return Done(f"{many(count, 'retry is', 'retries are')} due now in {visible(name)}.", address)
     if "retry" in form:
         item = form.text("retry")
-        count = await queue.retry(*([item] if item else []))
-        return Done(f"{many(count, 'item')} requeued in {readable(name)}.", address, has_failed=not count)
+        count = await retry_dead(store, [item] if item else [])
+        return Done(f"{many(count, 'item')} requeued in {visible(name)}.", address, has_failed=not count)
     wanted = form.text("drop")
-    store = QueueStore(ctx.recipes, name)
     # Drop only the dead letters up to revision `until`, at which the confirmation page was shown. Do not ask again when
     # a new dead letter arrives, because on a busy queue the user might never get past the confirmation.
     dead = await ctx.recipes.range(store.base + DEAD, prefix=True, count_only=True)
@@ -106,9 +105,9 @@ async def change(ctx: RequestContext) -> Page | Done:
             consequence += f" Its value is: {brief(job.stored.item.value)}"
     question = ask(
         ctx,
-        f"Drop the item {readable(wanted)} of {readable(name)}?"
+        f"Drop the item {visible(wanted)} of {visible(name)}?"
         if wanted
-        else f"Drop all dead letters of {readable(name)}?",
+        else f"Drop all dead letters of {visible(name)}?",
         consequence,
         button="Drop it" if wanted else "Drop them",
         name=to_type,

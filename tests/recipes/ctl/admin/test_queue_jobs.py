@@ -11,6 +11,7 @@ import pytest
 from recipes import Client, Queue, Service, Topic
 from recipes.client.transport.channel import Channel
 from recipes.ctl.inventory.jobs import read_values
+from recipes.jobs.queue.keys import LAST_FAILURES
 from recipes.jobs.queue.listing import read_page
 from recipes.jobs.queue.store import QueueStore
 from tests.recipes.ctl.admin.test_admin import Kvctl, kvctl
@@ -145,7 +146,8 @@ async def test_kvctl_queue_delete_dead_discards_only_dead_letters(kv: Client, kv
         for _ in dead:
             await (await jobs.claim()).reject()
     assert await kvctl("queue", "delete", "mail", "--dead") == "mail: 3 dead letters discarded\n"
-    assert [item.key.rpartition("/")[2] for item in await kv.range("queues/mail/", prefix=True)] == [kept]
+    left = [item.key for item in await kv.range("queues/mail/", prefix=True) if not item.key.endswith(LAST_FAILURES)]
+    assert [key.rpartition("/")[2] for key in left] == [kept]
 
 
 async def test_kvctl_queue_cancel_stops_a_running_task_and_fails_for_a_missing_job(

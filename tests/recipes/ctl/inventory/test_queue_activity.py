@@ -76,13 +76,13 @@ async def test_queue_is_not_reported_as_having_no_worker_while_its_consumer_is_b
     mail = Queue(kv, "mail")
     await mail.put("a")
     watching = asyncio.Event()
-    original = queues._has_event
+    original = queues._first_event
 
-    async def has_event(*args, **options):
+    async def first_event(*args, **options):
         watching.set()
         return await original(*args, **options)
 
-    monkeypatch.setattr(queues, "_has_event", has_event)
+    monkeypatch.setattr(queues, "_first_event", first_event)
     async with mail.consumer(ttl=600) as jobs:
         reading = asyncio.ensure_future(read_states(kv, ["mail"]))
         await watching.wait()
