@@ -32,6 +32,8 @@ def run(invocation: Invocation) -> None:
     jobs = listed(invocation, RecipeKind.CRON, _jobs)
     counts = [column for column in ("running", "waiting", "missed", "pool") if any(one[column] for one in jobs)]
     rows = [one | {"outcome": _state_word(invocation, one["outcome"])} for one in jobs]
+    if invocation.printer().name != "json":
+        rows = [row | {"last": row["outcome_time"]} for row in rows]
     show(
         invocation,
         rows,
@@ -111,6 +113,7 @@ async def _jobs(client: Client) -> list[Record]:
             "next": one.next,
             "last": one.last,
             "outcome": one.outcome or None,
+            "outcome_time": one.outcome_time,
             "running": one.running,
             "waiting": one.waiting,
             "missed": one.missed,

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from itertools import groupby
 
 from recipes._runtime.denied_requests import if_permitted
@@ -59,6 +59,7 @@ class CronJob:
         outcome: The :attr:`CronRun.state` of the latest run that was not skipped, or "". It is ``missed`` once
             a job without a worker is overdue.
         pool: The pool that has no worker for it, if that is known.
+        outcome_time: The time of the run that ``outcome`` describes, which listings show beside it.
     """
 
     job: str
@@ -72,6 +73,7 @@ class CronJob:
     next: str | None = None
     outcome: str = ""
     pool: str = ""
+    outcome_time: str | None = None
 
     @property
     def task(self) -> str | None:
@@ -170,9 +172,11 @@ async def _read_job(client: Client, job: str) -> CronJob:
     begun, claimed = ({_time(item.key) for item in seen.range(index)} for index in (1, 2))
     state = await read_job_state(client, job, _last_scheduled(recent))
     declaration = state.declaration
+    last = next((run.time for run in recent if run.state != MISSED), None) or _last_claimed(seen)
+    outcome, outcome_time = _last_outcome(recent, state) or ("", last)
     return CronJob(
         job=job,
-        last=next((run.time for run in recent if run.state != MISSED), None) or _last_claimed(seen),
+        last=last,
         running=len(claimed),
         waiting=len(begun - claimed),
         missed=sum(run.state == MISSED for run in recent),
@@ -180,16 +184,19 @@ async def _read_job(client: Client, job: str) -> CronJob:
         schedule=None if declaration is None else declaration.schedule,
         zone=None if declaration is None else declaration.zone,
         next=None if state.next_time is None else time_text(state.next_time),
-        # Only a worker records a missed run. An overdue job has no worker, so show it as missed although no record says
-        # so.
-        outcome=_last_outcome(recent) if state.overdue_since is None else MISSED,
+        outcome=outcome,
+        outcome_time=outcome_time,
     )
 
 
-def _last_outcome(recent: Sequence[CronRun]) -> str:
-    """A skipped run is newer than the run that it overlapped, and must not hide that run's failure."""
-    states = [run.state for run in recent]
-    return next((state for state in states if state != SKIPPED), SKIPPED if states else "")
+def _last_outcome(recent: Sequence[CronRun], state: JobState) -> tuple[str, str] | None:
+    """Return the state and the time of the run that a listing shows, or None if no run is recorded."""
+    # Only a worker records a missed run. An overdue job has no worker, so show it as missed although no record says so.
+    if state.overdue_since is not None:
+        return MISSED, time_text(datetime.fromtimestamp(state.overdue_since, UTC))
+    # A skipped run is newer than the run that it overlapped, and must not hide that run's failure.
+    shown = [run for run in recent if run.state != SKIPPED] or recent
+    return (shown[0].state, shown[0].time) if shown else None
 
 
 def _last_claimed(seen: TxnResult) -> str | None:
@@ -222,6 +229,7 @@ def _of_schedule(task: str, view: ScheduleView, now: float, *, has_worker: bool)
         zone=record.definition.zone,
         next=time_text(record.next_time),
         outcome=view.outcome,
+        outcome_time=last_call(record)[0] or None,
     )
 
 

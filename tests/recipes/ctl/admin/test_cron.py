@@ -272,7 +272,7 @@ async def test_kvctl_cron_lists_triggers_and_deletes_stored_schedules(kv: Client
             await reach(kv, "failed", job="sync/user-7")
             manual, *others = await listed(kvctl)
             assert is_manual(manual["last"])
-            assert [manual | {"last": before[0]["last"]}, *others] == before
+            assert [manual | {name: before[0][name] for name in ("last", "outcome_time")}, *others] == before
     for name in ("user-7", "zz"):
         await kvctl("cron", "delete", f"sync/{name}")
     assert not await kv.range("queues.schedules/", prefix=True)
