@@ -127,10 +127,13 @@ class SchemaEditor:
         """
         documents = (self._as_read(stored), self._merged(self._as_read(plain) or {}), self.inherited)
         old, new, inherited = map(FieldType.of(self.schema).with_main_names, documents)
-        if names := ", ".join(map(".".join, omitted_presets(self.schema, old, new, inherited))):
+        omitted = list(omitted_presets(self.schema, old, new, inherited))
+        if names := ", ".join(map(".".join, omitted)):
+            may_be_none = lost_nulls(dict.fromkeys(omitted), self.schema, self.format)
+            hint = " (this format cannot store None: for that, use a JSON or YAML document)" if may_be_none else ""
             raise ValueError(
                 f"the value that the program gives {names} is not stored yet, and would be lost: add {names} to the "
-                "document, or pass --unchecked to kvctl (check=False in Python)"
+                f"document{hint}, or pass --unchecked to kvctl (check=False in Python)"
             )
 
     def _merged(self, stored: Json) -> Json:

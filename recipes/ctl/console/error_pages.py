@@ -4,11 +4,25 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from kvserver import errors
 from kvserver.errors import Code
 from recipes._runtime.error_classification import is_definite_failure, needs_sign_in
 from recipes.ctl.console.request_context import Page, RequestContext, Route
 from recipes.ctl.console.urls import Query, RequestError
-from recipes.errors import ClientError, OutcomeUnknownError, RecipeError, is_outage
+from recipes.errors import ClientError, CompactedError, OutcomeUnknownError, RecipeError, is_outage
+
+EXPLANATIONS = {
+    errors.FutureRevisionError.message: "That revision does not exist yet. The overview shows the current revision.",
+    errors.BadPeerUrlsError.message: (
+        "Enter each peer URL with its scheme, host and port, and without a path, such as http://10.0.0.4:2380."
+    ),
+    errors.PeerUrlExistsError.message: "Another member has this peer URL. Enter the URL of the new member.",
+    errors.InvalidAuthManagementError.message: (
+        "While authentication is enabled, the user root must exist and keep the role root. To lock that user out, "
+        "change its password."
+    ),
+}
+"""Replacements for those of etcd's messages that name neither the cause nor the remedy."""
 
 
 def requires_sign_in(error: BaseException | None) -> bool:
@@ -47,7 +61,8 @@ def sign_in_page(
         again: Whether the user was signed in before.
     """
     kept = "" if form is None else form.encode()
-    values = {"next": address, "form": kept, "user": user, "problem": problem, "again": again}
+    fields = [] if form is None else form.items()
+    values = {"next": address, "form": kept, "fields": fields, "user": user, "problem": problem, "again": again}
     return Page("sign_in.html", "Sign in", values, status=401)
 
 
@@ -72,9 +87,13 @@ def error_page(error: BaseException | None, status: int) -> Page:
         text = "None of your roles allows this. See Users for your permissions."
         if advice := error.message.partition("permission denied: ")[2]:
             text += f" {advice[0].upper()}{advice[1:]}"
+    elif isinstance(error, CompactedError):
+        heading = "This revision has been compacted"
+        text = "Its values can no longer be viewed, compared or restored. A key's page lists the versions that remain."
+        status = 409
     elif isinstance(error, ClientError):
         heading = "The cluster rejected the request"
-        text = error.message
+        text = EXPLANATIONS.get(error.message, error.message)
         status = 409 if is_definite_failure(error.code, error.message) else 502
     elif isinstance(error, RecipeError):
         text = str(error)

@@ -114,6 +114,7 @@ def render(page: Page, ctx: RequestContext, *, notice: str = "", has_failed: boo
         "digest": DIGEST,
         "words": formatting,
         "readable": formatting.readable,
+        "visible": formatting.visible,
         "time": time_tag,
         **page.values,
     }

@@ -58,6 +58,12 @@ async def permissions_of(client: Client, user: User) -> list[Permission]:
     return [permission for permissions in by_role for permission in permissions]
 
 
+async def readable_ranges(client: Client, user: User) -> list[KeyRange]:
+    """Return the ranges that a user may read, merged and in order."""
+    granted = await permissions_of(client, user)
+    return allowed_ranges((one.key, one.range_end) for one in granted if "read" in one.access)
+
+
 async def read_permitted(
     client: Client, prefix: str | bytes, read: Callable[[KeyRange], Awaitable[Sequence[T]]]
 ) -> list[T]:
@@ -83,9 +89,7 @@ async def permitted_parts(client: Client, whole: KeyRange, error: ClientError) -
     """
     if error.code != Code.PERMISSION_DENIED or (user := await own_user(client)) is None:
         raise error
-    granted = await permissions_of(client, user)
-    readable = allowed_ranges((one.key, one.range_end) for one in granted if "read" in one.access)
-    if not (parts := within(whole, readable)):
+    if not (parts := within(whole, await readable_ranges(client, user))):
         raise error
     return parts
 

@@ -24,7 +24,7 @@ from recipes.ctl.console.confirmation import ask
 from recipes.ctl.console.diff import Line, compare
 from recipes.ctl.console.formatting import many, readable
 from recipes.ctl.console.jsontext import pretty_print
-from recipes.ctl.console.pages.flags import read_flags, requested_change
+from recipes.ctl.console.pages.flags import read_flags, requested_change, unswitchable
 from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.ctl.console.urls import RequestError
@@ -59,6 +59,7 @@ async def show(ctx: RequestContext) -> Page:
     processes = await listing.read()
     readers = sorted((one.status for one in processes), key=lambda one: one.state in ("current", "canary"))
     merged = await merged_view(store)
+    flags = read_flags(merged)
     listed_readers, pager = paged(ctx, readers)
     details: dict[str, object] = {
         "key": key,
@@ -81,11 +82,12 @@ async def show(ctx: RequestContext) -> Page:
             *listing.notes,
         ],
         "lines": [] if staged is None else _canary_diff(store, current, staged),
-        "flags": read_flags(merged),
+        "flags": flags,
+        "unswitchable": unswitchable(flags, merged, (await store.related()).own.inherited, current is not None),
         "merged": merged,
         "is_base": bool(dependents_in(merged.schema)),
         "outdated": _outdated(store, current, staged),
-        "reach": "" if staged is None else describe_reach(await store.reached()),
+        "reach": "" if staged is None else _reach(staged, await store.reached(), refusals),
     }
     old = ctx.query.number("old")
     if old:
@@ -130,6 +132,15 @@ def _outdated(store: ConfigStore, current: ConfigVersion | None, staged: StagedR
     if staged is None or staged.base == (0 if current is None else current.version):
         return ""
     return f"It cannot be promoted: {readable(describe_outdated(store.key))}."
+
+
+def _reach(staged: StagedRelease, reached: Sequence[str], refusals: Sequence[ConfigRefusal]) -> str:
+    """Say what the selected instances have done with a canary version."""
+    rejected = sum(one.version == staged.version for one in refusals)
+    if not rejected:
+        return describe_reach(reached)
+    advice = f"{many(rejected, 'process', 'processes')} rejected this version, so abort the rollout"
+    return f"{describe_reach(reached)}, but {advice}" if reached else advice
 
 
 def _canary_diff(store: ConfigStore, current: ConfigVersion | None, staged: StagedRelease) -> list[Line]:
@@ -238,6 +249,14 @@ async def _end_rollout(ctx: RequestContext) -> Page | Done:
             return Done(
                 "The canary rollout has changed, so it was not aborted. Check it again.", address, has_failed=True
             )
+        question = ask(
+            ctx,
+            f"Abort the canary rollout of {readable(store.key)}?",
+            f"Its instances leave version {staged.version}, by {readable(staged.who)}, and return to the active one.",
+            button="Abort rollout",
+        )
+        if question is not None:
+            return question
         await store.abort(why=why, who=who(ctx))
         return Done("The canary rollout was aborted. Its instances return to the active version.", address)
     current = await store.current()

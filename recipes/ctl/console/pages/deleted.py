@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
 
-from recipes.ctl.console.formatting import many, readable
+from recipes.ctl.console.formatting import many, visible
 from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.revision_ages import written_when
 from recipes.ctl.console.urls import RequestError
@@ -52,7 +52,7 @@ async def show(ctx: RequestContext) -> Page:
         "since": await written_when(ctx, list(found)),
         "now": time.time(),
     }
-    return Page("deleted.html", f"Deleted in {readable(below)}" if below else "Deleted keys", details)
+    return Page("deleted.html", f"Deleted in {visible(below)}" if below else "Deleted keys", details)
 
 
 async def _readable(ctx: RequestContext) -> tuple[list[KeyRange], int]:

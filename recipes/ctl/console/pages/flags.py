@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from recipes.client.types import Json
 from recipes.config.documents.document import Path
 from recipes.config.flags import Flag, flag_from_fields
 from recipes.config.json_schema.schema import Schema, field_paths, is_flag
-from recipes.config.model.presets import shared_default
+from recipes.config.model.presets import lost_presets, shared_default
 from recipes.config.tools.stored_bases import MergedView
 from recipes.ctl.console.urls import Query, RequestError
 
@@ -29,6 +29,12 @@ def read_flags(view: MergedView) -> dict[str, Flag]:
                 with suppress(ValueError):
                     flags[".".join(path)] = flag_from_fields(fields)
     return flags
+
+
+def unswitchable(flags: Iterable[str], view: MergedView, inherited: Json, is_stored: bool) -> set[str]:
+    """Return the flags that cannot be stored alone, because that would reset other values that the program declares."""
+    stored = view.document if is_stored else None
+    return {name for name in flags if lost_presets(view.schema, stored, [(*name.split("."), "enabled")], inherited)}
 
 
 def _is_flag(schema: Schema, path: Path) -> bool:

@@ -10,7 +10,7 @@ from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import CreateRevision, Delete, Get
 from recipes.ctl.console.confirmation import ask
-from recipes.ctl.console.formatting import readable
+from recipes.ctl.console.formatting import visible
 from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.revision_ages import ages
@@ -103,13 +103,13 @@ async def change(ctx: RequestContext) -> Page | Done:
         owner = f"{brief(item.value) or 'an unnamed process'} (token {token})"
     if "waits" in ctx.form:
         consequence = f"The waiter is {owner}. It is notified that it lost its place."
-        if question := ask(ctx, f"Remove a waiter of {readable(name)}?", consequence, button="Remove waiter"):
+        if question := ask(ctx, f"Remove a waiter of {visible(name)}?", consequence, button="Remove waiter"):
             return question
         text, stays = await _remove_waiter(ctx.recipes, name, key, token)
         return Done(text, address, has_failed=stays)
     question = ask(
         ctx,
-        f"Force-release {readable(name)}?",
+        f"Force-release {visible(name)}?",
         f"The holder is {owner}. It is notified that it lost the lock, and the next waiter acquires it. Work in "
         "progress may continue briefly: only writes guarded by its fencing token are rejected.",
         button="Force release",
@@ -118,5 +118,5 @@ async def change(ctx: RequestContext) -> Page | Done:
     if question is not None:
         return question
     taken = await ctx.recipes.txn(when=[CreateRevision(key) == token], then=[Delete(key)])
-    text = f"Released {readable(name)}." if taken else f"{readable(name)} was already released."
+    text = f"Released {visible(name)}." if taken else f"{visible(name)} was already released."
     return Done(text, address)

@@ -68,19 +68,41 @@ async def _promote(ctx: RequestContext) -> Page | Done:
 
 
 async def _remove(ctx: RequestContext) -> Page | Done:
+    # The leader may have changed since the last poll.
+    await ctx.monitor.refresh()
     member, name = _member(ctx)
+    successor = _successor(ctx, member)
     question = ask(
         ctx,
         f"Remove {readable(name)} from the cluster?",
         "The member shuts down and cannot rejoin with its current data: you would have to add it again. The "
-        "cluster stays available as long as a majority of the others is running.",
+        "cluster stays available as long as a majority of the others is running."
+        + (" This member is the leader, so it first transfers leadership to another one." if successor else ""),
         button="Remove it",
         name=name,
     )
     if question is not None:
         return question
-    await ctx.kv.cluster.remove_member(member)
+    client = ctx.kv
+    if successor:
+        await _move_leader(ctx, member, successor)
+        # Send the request to the new leader, because the removed member may stop before it has responded.
+        client = ctx.monitor.client_of(successor)
+    await client.cluster.remove_member(member)
     return Done(f"Removed {readable(name)}.", ctx.link("/members"))
+
+
+def _successor(ctx: RequestContext, member: int) -> int:
+    """Return the most up-to-date other voter if a member is the leader, and otherwise 0."""
+    leader = ctx.monitor.leader
+    if leader is None or leader.id != member:
+        return 0
+    others = [one for one in ctx.monitor.statuses if one.member_id != member and not one.is_learner]
+    return max(others, key=lambda status: status.raft_index).member_id if others else 0
+
+
+async def _move_leader(ctx: RequestContext, leader: int, target: int) -> None:
+    await ctx.monitor.client_of(leader).rpc.maintenance.move_leader(rpc_pb2.MoveLeaderRequest(targetID=target))
 
 
 async def _lead(ctx: RequestContext) -> Page | Done:
@@ -88,8 +110,7 @@ async def _lead(ctx: RequestContext) -> Page | Done:
     leader = ctx.monitor.leader
     if leader is None:
         raise RequestError("Cannot transfer leadership: the cluster has no leader.", 409)
-    client = ctx.monitor.client_of(leader.id)
-    await client.rpc.maintenance.move_leader(rpc_pb2.MoveLeaderRequest(targetID=member))
+    await _move_leader(ctx, leader.id, member)
     return Done(f"{readable(name)} is now the leader.", ctx.link("/members"))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvserver.proto.kv_pb2 import KeyValue
 from recipes.ctl.console.diff import compare_values
-from recipes.ctl.console.formatting import readable
+from recipes.ctl.console.formatting import visible
 from recipes.ctl.console.key_checks import KeyChecks
 from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.urls import RequestError
@@ -26,7 +26,7 @@ async def change(ctx: RequestContext) -> Page | Done:
         writer = UndoWriter(ctx.kv, [step])
         await writer.run()
         if writer.written:
-            return Done(f"Restored {readable(step.old.key)}.", ctx.link("/keys", key=step.old.key))
+            return Done(f"Restored {visible(step.old.key)}.", ctx.link("/keys", key=step.old.key))
         if writer.too_large:
             raise RequestError("The value is too large for a txn: raise the members' --max-request-bytes.", 409)
         step, revision = await _plan(ctx)
@@ -44,7 +44,7 @@ async def _plan(ctx: RequestContext) -> tuple[RestoreStep | None, int]:
     revision = await readable_revision(ctx.kv, key, wanted)
     item = await ctx.kv.get(key, revision=revision)
     if item is None:
-        raise RequestError(f"{readable(key)} did not exist at revision {wanted}.", 404)
+        raise RequestError(f"{visible(key)} did not exist at revision {wanted}.", 404)
     old = KeyValue(key=key, value=item.value, lease=item.lease_id, mod_revision=item.mod_revision)
     return next(iter(await make_plan(ctx.kv, {key: old}, overwrite=True)), None), revision
 
@@ -64,4 +64,4 @@ async def _review(ctx: RequestContext, step: RestoreStep | None, revision: int, 
         details["lines"] = compare_values(*mask.render_change(key, current, step.old.value))
         details["warnings"] = await checks.warnings(current, step.old.value)
         details["shown"] = _current_revision(step)
-    return Page("restore.html", f"Restore {readable(key)}?", details, status=409 if has_changed else 200)
+    return Page("restore.html", f"Restore {visible(key)}?", details, status=409 if has_changed else 200)

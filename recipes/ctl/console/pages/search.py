@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from recipes.ctl.console.formatting import readable
+from recipes.ctl.console.formatting import readable, visible
 from recipes.ctl.console.request_context import Page, RequestContext
 from recipes.ctl.console.search import SearchBatch, parts_of, search
 
@@ -23,7 +23,7 @@ async def show(ctx: RequestContext) -> Page:
         "portion": portion,
         "searched": query.number("searched") + portion.searched,
         "hits": [
-            (hit.key, parts_of(readable(hit.key), wanted), parts_of(readable(hit.around), wanted))
+            (hit.key, parts_of(visible(hit.key), wanted), parts_of(readable(hit.around), wanted))
             for hit in portion.hits
         ],
     }

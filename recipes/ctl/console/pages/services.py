@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from recipes._runtime.instance import Status
-from recipes.ctl.console.formatting import readable
+from recipes.ctl.console.formatting import visible
 from recipes.ctl.console.pages.jobs import valid_arguments
 from recipes.ctl.console.pagination import ROWS_MAX, paged
 from recipes.ctl.console.recipe_alerts import elsewhere
@@ -63,7 +63,7 @@ async def change(ctx: RequestContext) -> Page | Done:
         raise RequestError(str(error)) from None
     except LookupError as error:
         raise RequestError(f"{error.args[0]}.", 404) from None
-    shown = readable(instance_id)
+    shown = visible(instance_id)
     address = ctx.link("/services", service=name)
     if not has_complied:
         return Done(f"{shown} did not confirm the request: it may be stalled.", address, has_failed=True)

@@ -12,7 +12,7 @@ from kvserver.proto.conventions import EVERY_KEY, prefix_end
 from recipes._runtime.error_classification import AUTH_DISABLED_TEXT
 from recipes.client.auth import Access, Permission
 from recipes.ctl.console.confirmation import ask
-from recipes.ctl.console.formatting import readable
+from recipes.ctl.console.formatting import visible
 from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.urls import RequestError
 from recipes.ctl.inventory.access import certificate_user, own_user
@@ -41,12 +41,12 @@ def describe(permission: Permission) -> str:
     doing = {"read": "read", "write": "write", "readwrite": "read and write"}[permission.access]
     key, end = permission.key, permission.range_end
     if not end:
-        return f"{doing} the key {readable(key)}"
+        return f"{doing} the key {visible(key)}"
     if end == EVERY_KEY:
-        return f"{doing} every key" + ("" if key in (b"", EVERY_KEY) else f" from {readable(key)} on")
+        return f"{doing} every key" + ("" if key in (b"", EVERY_KEY) else f" from {visible(key)} on")
     if end == prefix_end(key):
-        return f"{doing} everything that begins with {readable(key)}"
-    return f"{doing} the keys from {readable(key)} up to {readable(end)}"
+        return f"{doing} everything that begins with {visible(key)}"
+    return f"{doing} the keys from {visible(key)} up to {visible(end)}"
 
 
 def allows(permission: Permission, key: bytes, access: Access) -> bool:
@@ -107,7 +107,7 @@ def _user_page(ctx: RequestContext, name: str, roles: Sequence[Role]) -> Page:
         )
         answer.append((access, reason))
     details = {"user": name, "roles": roles, "describe": describe, "key": key, "answer": answer}
-    return Page("user.html", readable(name), details)
+    return Page("user.html", visible(name), details)
 
 
 async def change(ctx: RequestContext) -> Page | Done:
@@ -144,54 +144,54 @@ async def _add_user(ctx: RequestContext) -> Page | Done:
     role = ctx.form.text("role")
     if role:
         await ctx.kv.auth.grant_role(name, role)
-    return Done(f"Added the user {readable(name)}.", ctx.link("/users"))
+    return Done(f"Added the user {visible(name)}.", ctx.link("/users"))
 
 
 async def _delete_user(ctx: RequestContext) -> Page | Done:
     name = _needed(ctx, "user", "the user's name")
     text = "Clients that authenticate as this user will be rejected."
-    question = ask(ctx, f"Delete the user {readable(name)}?", text, button="Delete", name=name)
+    question = ask(ctx, f"Delete the user {visible(name)}?", text, button="Delete", name=name)
     if question is not None:
         return question
     await ctx.kv.auth.delete_user(name)
-    return Done(f"Deleted the user {readable(name)}.", ctx.link("/users"))
+    return Done(f"Deleted the user {visible(name)}.", ctx.link("/users"))
 
 
 async def _password(ctx: RequestContext) -> Page | Done:
     name = _needed(ctx, "user", "the user's name")
     await ctx.kv.auth.change_password(name, _needed(ctx, "password", "a new password"))
-    return Done(f"Changed the password of {readable(name)}.", ctx.link("/users", user=name))
+    return Done(f"Changed the password of {visible(name)}.", ctx.link("/users", user=name))
 
 
 async def _give_role(ctx: RequestContext) -> Page | Done:
     name, role = _needed(ctx, "user", "the user's name"), _needed(ctx, "role", "a role")
     await ctx.kv.auth.grant_role(name, role)
-    return Done(f"Granted the role {readable(role)} to {readable(name)}.", ctx.link("/users", user=name))
+    return Done(f"Granted the role {visible(role)} to {visible(name)}.", ctx.link("/users", user=name))
 
 
 async def _take_role(ctx: RequestContext) -> Page | Done:
     name, role = _needed(ctx, "user", "the user's name"), _needed(ctx, "role", "a role")
     text = "The user loses every permission that only this role granted."
-    if question := ask(ctx, f"Revoke the role {readable(role)} from {readable(name)}?", text, button="Revoke role"):
+    if question := ask(ctx, f"Revoke the role {visible(role)} from {visible(name)}?", text, button="Revoke role"):
         return question
     await ctx.kv.auth.revoke_role(name, role)
-    return Done(f"Revoked the role {readable(role)} from {readable(name)}.", ctx.link("/users", user=name))
+    return Done(f"Revoked the role {visible(role)} from {visible(name)}.", ctx.link("/users", user=name))
 
 
 async def _add_role(ctx: RequestContext) -> Page | Done:
     role = _needed(ctx, "role", "a role name").strip(" ")
     await ctx.kv.auth.add_role(role)
-    return Done(f"Added the role {readable(role)}. Now grant it permissions.", ctx.link("/users"))
+    return Done(f"Added the role {visible(role)}. Now grant it permissions.", ctx.link("/users"))
 
 
 async def _delete_role(ctx: RequestContext) -> Page | Done:
     role = _needed(ctx, "role", "the role's name")
     text = "Its users lose every permission that only this role granted."
-    question = ask(ctx, f"Delete the role {readable(role)}?", text, button="Delete", name=role)
+    question = ask(ctx, f"Delete the role {visible(role)}?", text, button="Delete", name=role)
     if question is not None:
         return question
     await ctx.kv.auth.delete_role(role)
-    return Done(f"Deleted the role {readable(role)}.", ctx.link("/users"))
+    return Done(f"Deleted the role {visible(role)}.", ctx.link("/users"))
 
 
 async def _allow(ctx: RequestContext) -> Page | Done:
@@ -202,25 +202,32 @@ async def _allow(ctx: RequestContext) -> Page | Done:
     if not keys:
         question = ask(
             ctx,
-            f"Let the role {readable(role)} {describe(Permission(cast('Access', access), EVERY_KEY, EVERY_KEY))}?",
+            f"Let the role {visible(role)} {describe(Permission(cast('Access', access), EVERY_KEY, EVERY_KEY))}?",
             "The field Keys is empty, so the permission covers all keys of all applications.",
             button="Grant all keys",
         )
         if question is not None:
             return question
     whole = "whole" in ctx.form or not keys
+    text = f"Granted the permission to the role {visible(role)}."
+    # A role has one permission for each range, which a grant replaces. So include the access that the role has already.
+    span = (keys or EVERY_KEY, prefix_end(keys) if whole else b"")
+    for one in await ctx.kv.auth.permissions(role):
+        if (one.key or EVERY_KEY, one.range_end) == span and one.access != access:
+            access = "readwrite"
+            text += f" It may now {describe(Permission('readwrite', *span))}."
     await ctx.kv.auth.grant_permission(role, cast("Access", access), keys, prefix=whole)
-    return Done(f"Granted the permission to the role {readable(role)}.", ctx.link("/users"))
+    return Done(text, ctx.link("/users"))
 
 
 async def _forbid(ctx: RequestContext) -> Page | Done:
     role, key, end = _needed(ctx, "role", "a role"), ctx.form.raw("key"), ctx.form.raw("end")
     granted = [one for one in await ctx.kv.auth.permissions(role) if (one.key, one.range_end) == (key, end)]
     if not granted:
-        raise RequestError(f"The role {readable(role)} no longer has this permission.", 409)
+        raise RequestError(f"The role {visible(role)} no longer has this permission.", 409)
     question = ask(
         ctx,
-        f"Revoke a permission from the role {readable(role)}?",
+        f"Revoke a permission from the role {visible(role)}?",
         f"This role will no longer let its users {describe(granted[0])}.",
         button="Revoke",
         seen=granted[0].access,
@@ -228,7 +235,7 @@ async def _forbid(ctx: RequestContext) -> Page | Done:
     if question is not None:
         return question
     await ctx.kv.auth.revoke_permission(role, key, range_end=end or None)
-    return Done(f"Revoked the permission from the role {readable(role)}.", ctx.link("/users"))
+    return Done(f"Revoked the permission from the role {visible(role)}.", ctx.link("/users"))
 
 
 async def _enable(ctx: RequestContext) -> Page | Done:

@@ -22,7 +22,12 @@ const purpose = (element) =>
 export function morphRegion(region, fresh) {
   const held = document.activeElement;
   const wanted = region !== held && region.contains(held) && purpose(held);
+  const chosen = new Map([...region.querySelectorAll("[type=radio]:checked")].map((one) => [one.name, one.value]));
   morphChildren(region, fresh);
+  // The new markup checks its own defaults, which would replace the user's choice.
+  for (const radio of region.querySelectorAll("[type=radio]")) {
+    if (chosen.has(radio.name)) radio.checked = chosen.get(radio.name) === radio.value;
+  }
   if (!wanted) return;
   const heir = [held, ...region.querySelectorAll(held.localName)].find((one) => one.isConnected && purpose(one) === wanted);
   if (!heir) region.tabIndex = -1;

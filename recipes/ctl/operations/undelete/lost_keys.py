@@ -133,8 +133,12 @@ async def _replay_each(client: Client, spans: Sequence[KeyRange], first: int, la
                 yield event
 
 
-async def replay(client: Client, span: KeyRange, first: int, last: int) -> AsyncGenerator[Event, None]:
+async def replay(
+    client: Client, span: KeyRange, first: int, last: int, *, ends_with_event: bool = False
+) -> AsyncGenerator[Event, None]:
     """Yield the events of a range from revision ``first`` to ``last``, which the store must have reached.
+
+    With ``ends_with_event``, the caller knows that the range has an event at ``last``, so no progress is needed.
 
     Raises:
         CompactedError: The values before ``first`` are compacted.
@@ -142,8 +146,9 @@ async def replay(client: Client, span: KeyRange, first: int, last: int) -> Async
     """
     if last < max(first, 2):
         return
-    asks = reports_progress((await client.maintenance.status()).version)
-    key, end = span if asks else resolve(b"", b"", prefix=True)
+    asks = not ends_with_event and reports_progress((await client.maintenance.status()).version)
+    is_narrow = asks or ends_with_event
+    key, end = span if is_narrow else resolve(b"", b"", prefix=True)
     # Start one revision earlier, so that the server rejects the watch if the previous values are compacted.
     create = WatchCreateRequest(key=key, range_end=end, start_revision=max(1, first - 1), prev_kv=True)
     stream = await client.rpc.watch()
@@ -168,7 +173,7 @@ async def replay(client: Client, span: KeyRange, first: int, last: int) -> Async
                 raise CompactedError(compact_revision=response.compact_revision)
             if response.canceled:
                 is_denied = "permission denied" in response.cancel_reason
-                why = "" if asks else "; before etcd 3.5.13 the history is read with a watch of all keys"
+                why = "" if is_narrow else "; before etcd 3.5.13 the history is read with a watch of all keys"
                 raise ClientError(Code.PERMISSION_DENIED if is_denied else Code.CANCELLED, response.cancel_reason + why)
             for event in response.events:
                 if first <= event.kv.mod_revision <= last and is_in(event.kv.key, span):

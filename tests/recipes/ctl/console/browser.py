@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -201,3 +203,16 @@ def start(*more_flags: str) -> Iterator[Browser]:
             yield Browser(chrome)
         finally:
             chrome.quit()
+
+
+@contextmanager
+def running_console(endpoint: str, *flags: str) -> Iterator[str]:
+    """Run ``kvctl console``, and yield the address that it prints."""
+    flags += ("--endpoints", endpoint, "--listen", "127.0.0.1:0", "--open=false", "--command-timeout=30s")
+    command = [sys.executable, "-m", "recipes.ctl", "console", *flags]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout is not None
+            yield process.stdout.readline().split()[4]
+        finally:
+            process.terminate()

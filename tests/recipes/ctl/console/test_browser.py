@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 from urllib.parse import quote, urlsplit
@@ -20,7 +18,7 @@ from recipes.sync import Client, ConfigStore, HotConfig, Lock, Queue, Registry, 
 from recipes.testing import EmbeddedNode
 from tests.kvserver.web.proxies import NGINX, installed
 from tests.recipes.ctl.console import browser as browsers
-from tests.recipes.ctl.console.browser import DESKTOP, PHONE, Browser
+from tests.recipes.ctl.console.browser import DESKTOP, PHONE, Browser, running_console
 from tests.support.certificates import TestAuthority
 from tests.support.processes import ServerProcess
 from tests.support.waiting import until
@@ -43,19 +41,6 @@ def browser(_shared_browser: Browser) -> Browser:
 
 
 Console = Callable[[str], str]
-
-
-@contextmanager
-def running_console(endpoint: str, *flags: str) -> Iterator[str]:
-    """Run ``kvctl console``, and yield the address that it prints."""
-    flags += ("--endpoints", endpoint, "--listen", "127.0.0.1:0", "--open=false", "--command-timeout=30s")
-    command = [sys.executable, "-m", "recipes.ctl", "console", *flags]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stdout is not None
-            yield process.stdout.readline().split()[4]
-        finally:
-            process.terminate()
 
 
 @pytest.fixture(scope="module", params=["direct", pytest.param("tls-nginx", marks=pytest.mark.release)])

@@ -68,3 +68,24 @@ async def test_key_tree_page_shows_the_selected_entry_among_its_neighbours(kv: C
     await kv.txn(then=[Put("b/~", "")])
     level = await read_level_with(kv, b"b/", b"b/~", counted=counted)
     assert [entry.key for entry in level.entries] == [b"b/~"]
+
+
+@pytest.mark.parametrize("counted", [True, False])
+async def test_key_tree_of_some_ranges_lists_the_keys_in_them(endpoint: str, namespace: str, counted: bool) -> None:
+    rng = random.Random(7)
+    top = namespace.encode()
+    keys = sorted({top + b"/".join(rng.choices((b"a", b"ab", b"b", b"c"), k=rng.randint(1, 3))) for _ in range(100)})
+    async with Client(endpoint, timeout=30) as kv:
+        await kv.txn(then=[Put(key, "") for key in keys])
+        for limit in (100, 1, 2) * 4:
+            bounds = sorted(rng.sample(keys, 8))
+            parts = list(zip(bounds[::2], bounds[1::2], strict=True))
+            level = await read_level(kv, top, limit=limit, counted=counted, parts=parts)
+            entries = list(level.entries)
+            while level.more:
+                level = await read_level(kv, top, start=level.more, limit=limit, counted=counted, parts=parts)
+                assert len(level.entries) <= limit
+                entries += level.entries
+            wanted = expected([key for key in keys if any(first <= key < end for first, end in parts)], top)
+            assert [entry.key for entry in entries] == [entry.key for entry in wanted]
+            assert entries == wanted or not counted
