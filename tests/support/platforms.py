@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import sys
 
 import pytest
 
 WINDOWS = sys.platform == "win32"
-LINUX = sys.platform == "linux"
+LINUX = sys.platform == "linux" and not os.environ.get("TESTS_MACOS")
 
 
 def not_on_windows(reason: str) -> pytest.MarkDecorator:

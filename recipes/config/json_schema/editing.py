@@ -44,7 +44,8 @@ def assignments(changes: Mapping[str, T], schema: Schema, stored: Json = None) -
 
     if not changes:
         raise ValueError("name at least one field to change")
-    return dict(pair for name, value in changes.items() for pair in expand(path_of(name, stored, schema), value))
+    paths = ((path_of(name, stored, schema, value), value) for name, value in changes.items())
+    return dict(pair for path, value in paths for pair in expand(path, value))
 
 
 def assign(plain: Json, changes: Mapping[Path, Json], default: Callable[[Path], Json] = lambda path: None) -> Json:
