@@ -260,7 +260,8 @@ class History:
             chosen = self.rng.choice(waiting[: self.rng.choice([1, 5, 50])])
             self.skips[chosen.id] = chosen.offset
             # The first message of a released batch has the delay of all, so skipping it ends that delay.
-            self.due = {name: due for name, due in self.due.items() if not name.startswith(key_of(chosen))}
+            if key_of(chosen) == STUCK[-1] and chosen.id in self.due:
+                self.due = {name: due for name, due in self.due.items() if not name.startswith(key_of(chosen))}
             self.backlog.skip(self.skips)
 
     def revive(self) -> None:
@@ -498,6 +499,22 @@ def test_delayed_releases_use_no_attempt_and_do_not_trip_the_breaker() -> None:
     assert take(backlog) == message(301)
     record = commit(backlog)
     assert (backlog.failing, record.tries, len(record.due)) == (0, {}, 100)
+
+
+def test_released_messages_that_have_failed_before_do_not_trip_the_breaker_after_a_takeover() -> None:
+    stored = messages(102)
+    backlog = take_over(stored[:101])
+    for _ in range(100):
+        backlog.failed(take(backlog), "an error", due=0)
+        backlog.release_due(0)
+        backlog.requeue(take(backlog), due=100)
+    backlog.failed(take(backlog), "an error", due=100)
+
+    successor = take_over(stored, ShardProgress.decode(commit(backlog, owner=0).encode()))
+
+    assert take_all(successor) == stored[101:]
+    assert successor.failing == 1
+    assert {successor.tries(one) for one in stored[:101]} == {1}
 
 
 def test_released_batch_returns_as_one_batch_after_its_longest_delay() -> None:

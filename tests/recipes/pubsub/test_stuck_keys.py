@@ -285,3 +285,16 @@ async def test_log_has_the_reason_of_a_nack_but_not_the_key_or_the_payload(custo
     [logged] = [record.getMessage() for record in caplog.records if "status 503" in record.getMessage()]
     assert "failed on attempt 1" in logged
     assert "acme" not in caplog.text
+
+
+async def test_resharding_keeps_a_release_apart_from_an_earlier_failure(kv, customers):
+    await customers.publish(["a 1"])
+    async with customers.topic.consume("billing", shards=1, replay=True) as member:
+        await (await member.next(SECONDS_MAX)).nack(delay=0)
+        delivery = await member.next(SECONDS_MAX)
+        await delivery.release(delay=HOUR)
+
+    assert await reshard(kv, await existing_layout(kv, KEYS, "billing"), 2)
+
+    shards = (await existing_layout(kv, KEYS, "billing")).shards
+    assert [one for shard in shards for one in shard.released] == [delivery.message.id]
