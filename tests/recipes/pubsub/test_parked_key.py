@@ -453,6 +453,16 @@ def test_page_is_listed_before_it_is_delivered_so_a_crash_makes_it_suspect() -> 
     assert [successor.is_suspect(one) for one in messages(3, 0)] == [True, True, False]
 
 
+def test_batch_size_from_a_crash_stays_in_the_record_until_its_parked_message_is_read() -> None:
+    split = {message(1, 0).id: 2}
+    record = ShardProgress(9, owner=OWNER, split=split).with_parked({f"{0:08x}": ShardProgress(0, (1,), 1)})
+    backlog = take_over((), record, batch=10, revision=9)
+
+    backlog.read([], 9)
+
+    assert commit(backlog).split == split
+
+
 @pytest.mark.parametrize(
     ("per_second", "is_paused", "is_parked"), [(60, False, False), (40, False, True), (0, True, False)]
 )
@@ -464,7 +474,7 @@ def test_key_without_failures_is_parked_only_if_it_is_slow(per_second: int, is_p
         backlog.done(running)
         [running] = take_all(backlog)
 
-    backlog.check_pace(3, is_paused=is_paused)
+    assert backlog.check_pace(3, is_paused=is_paused) > 3
     take_all(backlog)
 
     assert bool(backlog.parked) == is_parked
