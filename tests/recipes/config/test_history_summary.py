@@ -86,6 +86,8 @@ async def test_summary_that_missed_a_concurrent_entry_is_not_trusted(
 
     async def overtaken(*arguments: Any) -> int | None:
         await ConfigStore(kv, "c", secrets=[("token",)]).stage("{}", percent=5)
+        # Remove the rollout but keep its entry, because a new rollout would make the publish fail with a conflict.
+        await kv.delete(store._staged)
         # Delete an old entry, so that the number of entries does not reveal the new one.
         await kv.delete(first.key)
         return await commit(*arguments)
