@@ -37,7 +37,8 @@ async def begin_slow_reload(network: Network, store: ConfigStore) -> asyncio.Eve
     """Make a process search the history, and hold back that read until the returned event is set."""
     await store.stage({"size": 2}, labels=CANARY)
     await network.settle()
-    await store.publish({"size": 0})
+    # No schema is stored, so a publish would take this document for valid and end the rollout.
+    await store._client.put(store.key, {"size": 0})
     search = network.hold_read(HISTORY)
     await store.abort()
     await network.settle()
