@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 
 from recipes.client.types import Json
-from recipes.config.documents.document import Path, field_at
+from recipes.config.documents.document import Path, has_field, value_at
 from recipes.config.documents.model_tree import declared_fields
 from recipes.config.json_schema.field_type import FieldType
 from recipes.config.json_schema.schema import Schema, rules_at
@@ -37,10 +36,8 @@ def path_in_use(name: str, plain: Json, schema: Schema) -> Path:
 
 def _key_length(parent: Path, rest: Path, plain: Json, schema: Schema, value: object) -> int:
     """Return how many of the remaining segments form the next key."""
-    group: Json = None
-    with suppress(KeyError):
-        group = field_at(plain, parent)
-        field_at(group, rest)
+    group = value_at(plain, parent)
+    if has_field(group, rest):
         return 1
     stored = group if isinstance(group, dict) else {}
     keys = {length: ".".join(rest[:length]) for length in range(1, len(rest) + 1)}
