@@ -29,6 +29,7 @@ import orjson
 from kvserver import limits
 from kvserver.lease.lessor import Lessor
 from kvserver.storage import OsFileSystem
+from kvserver.system import disk_sync
 from kvserver.system.clock import continuous_time
 
 log = logging.getLogger(__name__)
@@ -129,7 +130,7 @@ class LeaseDeadlines:
         try:
             self._append(self._file, [(lease_id, deadline)], is_in_use=True)
             if deadline - durable > limits.LEASE_GRACE_SECONDS:
-                os.fsync(self._file.fileno())
+                disk_sync.fsync(self._file.fileno())
                 self._unsynced.clear()
         except OSError as error:
             self._discard(error)
@@ -154,7 +155,7 @@ class LeaseDeadlines:
             with FileIO(temporary, "w") as file:
                 self._append(file, self._deadlines.items(), is_in_use=is_in_use)
                 if self._deadlines:
-                    os.fsync(file.fileno())
+                    disk_sync.fsync(file.fileno())
             os.replace(temporary, self._path)
             if self._deadlines:
                 OsFileSystem().fsync_dir(os.path.dirname(self._path) or os.curdir)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -117,7 +116,7 @@ def test_file_is_synced_when_a_deadline_has_moved_by_a_minute(
 ) -> None:
     synced_at: list[float] = []
     began = machine.now
-    monkeypatch.setattr(os, "fsync", lambda _: synced_at.append(machine.now - began))
+    monkeypatch.setattr("kvserver.system.disk_sync.fsync", lambda _: synced_at.append(machine.now - began))
     for _ in range(6):
         machine.renew_after(25)
     assert synced_at == [75, 150]

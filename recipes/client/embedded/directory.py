@@ -6,6 +6,7 @@ import os
 import sys
 from contextlib import suppress
 
+from kvserver.system import disk_sync
 from kvserver.system.embedded_files import EmbeddedFiles
 from kvserver.system.textfile import readable
 from recipes._runtime.environment import dangling_link
@@ -121,6 +122,6 @@ def _create_private(path: str) -> None:
 def _sync_directory(path: str) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        disk_sync.fsync(descriptor)
     finally:
         os.close(descriptor)

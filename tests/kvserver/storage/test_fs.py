@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import stat
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -174,3 +177,38 @@ def test_full_fsync_falls_back_to_fsync_only_where_it_is_unsupported(
             file.fdatasync()
     file.close()
     assert len(synced) == 1
+
+
+@needs_linux("SEEK_DATA")
+@pytest.mark.parametrize("code", [errno.ENXIO, errno.EINVAL], ids=["reports only holes", "reports no holes"])
+def test_whole_file_counts_as_written_if_seek_data_misses_its_header(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    (tmp_path / "file").write_bytes(b"header and frames")
+    monkeypatch.setattr(os, "lseek", Mock(side_effect=OSError(code, os.strerror(code))))
+    with closing(OsFileSystem().open(str(tmp_path / "file"))) as file:
+        assert file.written(6) == [(6, 17)]
+        assert file.written(17) == []
+
+
+@needs_linux("SEEK_DATA")
+def test_written_ranges_omit_holes(tmp_path: Path) -> None:
+    gap = 1 << 24
+    with closing(OsFileSystem().open(str(tmp_path / "file"), create=True)) as file:
+        file.pwritev([b"header"], 0)
+        file.pwritev([b"frame"], gap)
+        file.truncate(2 * gap)
+        with open(tmp_path / "file", "rb", buffering=0) as raw:
+            if raw.seek(0, os.SEEK_HOLE) == 2 * gap:
+                pytest.skip("the file system reports no holes")
+        (start, end), (later_start, later_end) = file.written(2)
+    assert start == 2
+    assert 6 <= end < later_start <= gap < later_end < 2 * gap
+
+
+def test_product_syncs_only_through_disk_sync() -> None:
+    """On macOS, ``os.fsync`` leaves the data in the drive's cache."""
+    root = Path(__file__).parents[3]
+    files = [*root.glob("kvserver/**/*.py"), *root.glob("recipes/**/*.py")]
+    syncing = {file.name for file in files if re.search(rb"\bos\.f(data)?sync\(", file.read_bytes())}
+    assert syncing == {"disk_sync.py", "windows_fs.py"}

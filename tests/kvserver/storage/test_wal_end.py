@@ -169,11 +169,11 @@ def test_log_without_records_is_recovered_on_a_real_file_system(tmp_path):
     assert segment.read_bytes() == before
 
 
-@pytest.fixture
-def on_macos(monkeypatch):
-    """Gives ``SEEK_DATA`` the behaviour that it has on macOS."""
+@pytest.fixture(params=["darwin", "linux"])
+def on_macos(request, monkeypatch):
+    """Gives ``SEEK_DATA`` the behaviour that it has on macOS, or in a Linux container with a directory of a Mac."""
     monkeypatch.setattr("os.lseek", macos.seek)
-    monkeypatch.setattr("sys.platform", "darwin")
+    monkeypatch.setattr("sys.platform", request.param)
 
 
 def real_log(directory, *records):

@@ -24,6 +24,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from kvserver.limits import INPUT_LARGE_FILE_BYTES_MAX
+from kvserver.system import disk_sync
 from kvserver.system.bounded_input import read_file
 from kvserver.system.file_lock import try_lock_temporary
 from recipes._runtime.loggers import get_logger
@@ -175,7 +176,7 @@ def _move(source: Path, path: Path) -> None:
             shutil.copyfileobj(new, file)
             file.truncate()
             file.flush()
-            os.fsync(file.fileno())
+            disk_sync.fsync(file.fileno())
         source.unlink()
 
 
@@ -198,7 +199,7 @@ def _write(path: Path, content: bytes, like: Path, mode: int | None) -> None:
                 os.fchmod(file.fileno(), mode)
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        disk_sync.fsync(file.fileno())
 
 
 def _copy_attributes(source: Path, path: Path) -> None:
