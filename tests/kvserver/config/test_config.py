@@ -137,9 +137,11 @@ def test_configuration_file_advertises_its_client_urls_unless_it_names_others(
         "peer-transport-security:",
         "auto-compaction-mode: ''",
         "auto-compaction-retention: ''",
+        "metrics: ''",
+        "tls-min-version: ''",
     ],
 )
-def test_empty_section_or_compaction_setting_in_a_file_means_the_default(tmp_path: Path, line: str) -> None:
+def test_empty_section_or_setting_in_a_file_means_the_default(tmp_path: Path, line: str) -> None:
     path = tmp_path / "etcd.yaml"
     path.write_text(line)
     assert dataclasses.replace(load("--config-file", str(path)), notices=()) == load()
