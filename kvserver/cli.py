@@ -45,8 +45,10 @@ EXIT_USAGE = 2
 
 _INTRODUCTION = """Runs an etcd-compatible server, alone or as a member of a cluster.
 
-$ kvserver --data-dir ./data                          # one server, on localhost:2379
-$ kvserver --data-dir ./data --backup-dir ./backups   # the same, with scheduled backups
+Start one server on localhost:2379, without or with scheduled backups:
+
+$ kvserver --data-dir ./data
+$ kvserver --data-dir ./data --backup-dir ./backups
 
 For a cluster, create a secret token once and copy it to each machine. Then start each member:
 

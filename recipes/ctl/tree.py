@@ -62,11 +62,16 @@ _CLUSTER = Flag("cluster", False, "contact every member, not only --endpoints")
 
 _ROOT_LONG = """Runs and inspects Python services and their coordination store.
 
-$ export KVCTL_ENDPOINTS=embedded:./data   # a local store; or HOST:PORT of kvserver or etcd
-$ kvctl serve app:svc                      # run the Service svc of app.py
-$ kvctl services                           # see what runs; also locks, elections, topics
-$ kvctl problems                           # see what is failing, and how to fix it
-$ kvctl console                            # see all of it in a browser"""
+Choose a local store, or HOST:PORT of kvserver or etcd. Then run the Service svc of app.py:
+
+$ export KVCTL_ENDPOINTS=embedded:./data
+$ kvctl serve app:svc
+
+See what runs, what is failing and how to fix it, or all of it in a browser:
+
+$ kvctl services
+$ kvctl problems
+$ kvctl console"""
 
 _PUT_LONG = """Writes one key.
 

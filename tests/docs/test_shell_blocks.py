@@ -42,6 +42,13 @@ def test_shell_blocks_have_no_comments_or_other_syntax_that_zsh_misreads() -> No
     assert found == []
 
 
+def test_examples_in_help_texts_have_no_syntax_that_zsh_misreads() -> None:
+    for module in ("kvserver/cli.py", "recipes/ctl/tree.py"):
+        examples = "".join(re.findall(r"(?m)^\$ .*\n", (ROOT / module).read_text().replace('"""', "")))
+        assert examples
+        assert list(misread_by_zsh(f"```console\n{examples}```\n")) == []
+
+
 @pytest.mark.parametrize(
     ("block", "misread"),
     [
