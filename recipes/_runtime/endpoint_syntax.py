@@ -33,8 +33,8 @@ def parse_endpoint(text: str, *, tls: bool = False, is_lenient: bool = False) ->
 
     Args:
         tls: Whether to use TLS if the scheme does not decide that.
-        is_lenient: Whether to accept what ``kvctl`` accepts. It ignores an unknown scheme and a path, as etcdctl does,
-            and allows an IPv6 address without brackets before a port.
+        is_lenient: Whether to accept what ``kvctl`` accepts in an endpoint with a port. It ignores an unknown scheme
+            and a path, as etcdctl does, and allows an IPv6 address without brackets.
 
     Raises:
         ValueError: The endpoint is invalid. The message names it.
@@ -50,11 +50,6 @@ def parse_endpoint(text: str, *, tls: bool = False, is_lenient: bool = False) ->
 
     invalid = f"endpoint {text!r} is invalid: {ENDPOINT_HINT}"
     authority, _, path = rest.partition("/")
-    if scheme and scheme not in _USES_TLS and not is_lenient:
-        raise ValueError(f"{invalid}; the scheme {scheme!r} is unknown")
-    if path.strip("/") and not is_lenient:
-        raise ValueError(invalid)
-
     host, port = split_host_port(authority)
     if not host or any(character in host for character in "@?#[]"):
         raise ValueError(invalid)
@@ -62,6 +57,13 @@ def parse_endpoint(text: str, *, tls: bool = False, is_lenient: bool = False) ->
         host, port = authority.rsplit(":", 1)
         if not (is_lenient and is_ip_address(host)):
             raise ValueError(f"{invalid}, with an IPv6 address in brackets")
+    # Ignore nothing in an endpoint without a port. Otherwise a mistake such as "unix:/run/kv.sock" or "http:/a:1" would
+    # connect to the host "unix" or "http".
+    if not (is_lenient and port):
+        if scheme and scheme not in _USES_TLS:
+            raise ValueError(f"{invalid}; the scheme {scheme!r} is unknown")
+        if path.strip("/"):
+            raise ValueError(invalid)
     if port and not is_port(port):
         raise ValueError(f"{invalid}, with a port from 0 to 65535")
     # The zone of an IPv6 address names a network interface, so its letter case matters.

@@ -234,7 +234,7 @@ async def _measured(invocation: Invocation, client: Client, work: Callable[[], A
         invocation.line(f"Compacted with revision {deleted.revision}")
     if invocation.flags.on("auto-defrag"):
         settings = invocation.settings()
-        for endpoint in settings.endpoints:
+        for endpoint in settings.valid_endpoints():
             invocation.line(f"Defragmenting {quote(endpoint)}")
             async with client_for(settings.channel_config([endpoint])) as member:
                 await member.maintenance.defragment(timeout=CLEANUP_SECONDS_MAX)

@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client
+from recipes._runtime.endpoint_syntax import parse_endpoint
 from recipes._runtime.environment import endpoints_conflict, is_default_endpoint, names_two_clusters, split_endpoints
 from recipes.client.transport.endpoints import Endpoint, parse_endpoints
 
@@ -124,3 +125,18 @@ def test_endpoint_without_a_port_names_the_same_server_as_with_the_default_port(
     assert not names_two_clusters(environ)
     assert not endpoints_conflict(environ)
     assert names_two_clusters(environ | {"ETCDCTL_ENDPOINTS": "127.0.0.1:2479"})
+
+
+@pytest.mark.parametrize(
+    "text", ["unix:/run/kv.sock", "run/kv.sock", "./data", "http:/a:1", "http//a:1", "htps://a", "https://to/ken@a:1"]
+)
+def test_kvctl_does_not_take_the_start_of_a_mistyped_endpoint_for_a_host(text: str) -> None:
+    with pytest.raises(ValueError, match="is invalid"):
+        parse_endpoint(text, is_lenient=True)
+
+
+@pytest.mark.parametrize("text", ["::1:2479", "tcp://[::1]:2479", "http://::1:2479/path"])
+def test_only_kvctl_accepts_an_irregular_endpoint_with_a_port(text: str) -> None:
+    assert parse_endpoint(text, is_lenient=True) == ("::1", 2479, False, None)
+    with pytest.raises(ValueError, match="is invalid"):
+        parse_endpoint(text)

@@ -51,6 +51,15 @@ def test_kvctl_check_perf_stays_within_its_write_rate_and_deletes_its_keys(
     assert count(endpoint) == 0
 
 
+def test_kvctl_check_skips_an_invalid_endpoint_when_it_defragments(
+    endpoint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(check, "PERF_SECONDS", 0.1)
+    _, out, err = kvctl(f"127.0.0.1:port,{endpoint}", "check", "perf", "--auto-defrag")
+    assert "is invalid" in err
+    assert f'Defragmented "{endpoint}"' in out
+
+
 def test_kvctl_check_datascale_reports_memory_use_and_deletes_its_keys(
     endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
