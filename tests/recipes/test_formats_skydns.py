@@ -7,8 +7,9 @@ import json
 
 import pytest
 
-from recipes import Client, Registry
+from recipes import Client, Instance, Registry
 from recipes.client.types import Json
+from recipes.formats import SkyDns
 
 pytestmark = pytest.mark.asyncio
 
@@ -66,3 +67,9 @@ async def test_skydns_instance_id_is_lowercased_so_that_dns_finds_it(kv: Client)
     async with Registry(kv, format="skydns").register(SERVICE, "10.0.0.5:443", instance_id="Web-1") as registration:
         assert registration.instance.id == "web-1"
         assert await ask(kv, f"Web-1.{SERVICE}", "A") == ["10.0.0.5"]
+
+
+@pytest.mark.parametrize("address", [":80", "a:0", "a:65536", "a:http"])
+async def test_skydns_rejects_an_address_without_a_host_or_with_an_invalid_port(address: str) -> None:
+    with pytest.raises(ValueError, match="expected host:port"):
+        SkyDns().encode(Instance(SERVICE, "a", address), 10)

@@ -192,6 +192,16 @@ def test_whole_file_counts_as_written_if_seek_data_misses_its_header(
 
 
 @needs_linux("SEEK_DATA")
+def test_io_error_from_seek_data_is_raised(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "lseek", Mock(side_effect=OSError(errno.EIO, "failed")))
+    with (
+        closing(OsFileSystem().open(str(tmp_path / "file"), create=True)) as file,
+        pytest.raises(OSError, match="failed"),
+    ):
+        file.written(0)
+
+
+@needs_linux("SEEK_DATA")
 def test_written_ranges_omit_holes(tmp_path: Path) -> None:
     gap = 1 << 24
     with closing(OsFileSystem().open(str(tmp_path / "file"), create=True)) as file:
