@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import ContextVar
 from weakref import WeakKeyDictionary
 
 import pytest
@@ -83,6 +84,7 @@ async def test_wait_is_refused_only_behind_another_running_task_of_the_blocked_l
     monkeypatch.setattr(deadlocks, "_tasks", WeakKeyDictionary())
     monkeypatch.setattr(deadlocks, "_has_warned", True)
     monkeypatch.setattr(deadlocks, "on_background_thread", lambda: True)
+    monkeypatch.setattr(deadlocks, "blocking_call", ContextVar("blocking_call", default="a blocking call"))
     callers = [blocked, task]
     monkeypatch.setattr(deadlocks, "blocked_task", lambda: callers[-1])
     first = Lock(harness.kv, "x", session=harness.session)

@@ -23,6 +23,7 @@ from tests.support.line_counts import lines_run
         ("WITH gone AS (DELETE FROM a RETURNING *) SELECT * FROM gone", {"a"}),
         ("SET LOCAL x = ';'; -- it's next\nUPDATE a SET n = 1", {"a"}),
         ("SET x = 1; TRUNCATE a", set()),
+        ("ALTER TABLE a ADD FOREIGN KEY (n) REFERENCES b ON UPDATE CASCADE ON DELETE SET NULL", set()),
         ("/* first */ CALL save(1)", set()),
     ],
 )
