@@ -54,6 +54,7 @@ _LEXERS = {
 _OTHER_LEXER = _lexer(tokens=r"\[[^\[\]]*\]|")
 
 _IDENTIFIER = re.compile(r'[\w"`]|\[.')
+_DOLLAR_QUOTE = re.compile(r"\$\w*\$")
 _WORD = re.compile(r"\w+")
 
 
@@ -95,6 +96,9 @@ class Statement:
         self._add(first, vendor)
         for tokens in statements:
             self._add(tokens, vendor)
+        # A COMMIT inside the dollar-quoted body of a procedure is only text. The driver reports a real one.
+        if self.commits and vendor not in MYSQL and _DOLLAR_QUOTE.search(str(sql)):
+            self.commits = False
 
     def _add(self, tokens: _Tokens, vendor: str) -> None:
         read: set[_Name] = set()

@@ -89,6 +89,7 @@ def test_insert_that_reads_its_own_table_is_recognized(sql: str, tables: set[str
         ("ANALYZE SELECT * FROM a", ()),
         ("CREATE TEMPORARY TABLE a (n int)", ()),
         ("SELECT 'commit'", ()),
+        ("CREATE PROCEDURE p() AS $body$ BEGIN NULL; COMMIT; END $body$", ("mariadb",)),
     ],
 )
 def test_commit_is_recognized(sql: str, vendors: tuple[str, ...]) -> None:
