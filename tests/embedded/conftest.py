@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -32,9 +31,3 @@ def on_macos(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Monke
     """Runs the servers that this process starts in the simulation of macOS."""
     python = macos.interpreter(tmp_path_factory.mktemp("macos"))
     monkeypatch.setattr(launch, "_interpreter", lambda: python)
-
-
-@pytest.fixture(autouse=True)
-def _platform(request: pytest.FixtureRequest) -> None:
-    if os.environ.get("TESTS_MACOS"):
-        request.getfixturevalue("on_macos")

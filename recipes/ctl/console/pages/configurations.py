@@ -16,15 +16,15 @@ from recipes.config.reader import HISTORY_VERSIONS
 from recipes.config.reporting.reports import ConfigRefusal
 from recipes.config.reporting.status import notes_on
 from recipes.config.store import ConfigStore
+from recipes.config.tools.command_store import CommandStore
 from recipes.config.tools.config_form import recorded_form
-from recipes.config.tools.in_place_store import InPlaceStore
 from recipes.config.tools.processes import ProcessList
 from recipes.config.tools.stored_bases import merged_view
 from recipes.ctl.console.confirmation import ask
 from recipes.ctl.console.diff import Line, compare
 from recipes.ctl.console.formatting import many, readable
 from recipes.ctl.console.jsontext import pretty_print
-from recipes.ctl.console.pages.flags import read_flags, requested_change
+from recipes.ctl.console.pages.flags import read_flags, requested_change, unswitchable
 from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.ctl.console.urls import RequestError
@@ -59,6 +59,7 @@ async def show(ctx: RequestContext) -> Page:
     processes = await listing.read()
     readers = sorted((one.status for one in processes), key=lambda one: one.state in ("current", "canary"))
     merged = await merged_view(store)
+    flags = read_flags(merged)
     listed_readers, pager = paged(ctx, readers)
     details: dict[str, object] = {
         "key": key,
@@ -81,11 +82,12 @@ async def show(ctx: RequestContext) -> Page:
             *listing.notes,
         ],
         "lines": [] if staged is None else _canary_diff(store, current, staged),
-        "flags": read_flags(merged),
+        "flags": flags,
+        "unswitchable": unswitchable(flags, merged, (await store.related()).own.inherited, current is not None),
         "merged": merged,
         "is_base": bool(dependents_in(merged.schema)),
         "outdated": _outdated(store, current, staged),
-        "reach": "" if staged is None else describe_reach(await store.reached()),
+        "reach": "" if staged is None else _reach(staged, await store.reached(), refusals),
     }
     old = ctx.query.number("old")
     if old:
@@ -132,6 +134,15 @@ def _outdated(store: ConfigStore, current: ConfigVersion | None, staged: StagedR
     return f"It cannot be promoted: {readable(describe_outdated(store.key))}."
 
 
+def _reach(staged: StagedRelease, reached: Sequence[str], refusals: Sequence[ConfigRefusal]) -> str:
+    """Say what the selected instances have done with a canary version."""
+    rejected = sum(one.version == staged.version for one in refusals)
+    if not rejected:
+        return describe_reach(reached)
+    advice = f"{many(rejected, 'process', 'processes')} rejected this version, so abort the rollout"
+    return f"{describe_reach(reached)}, but {advice}" if reached else advice
+
+
 def _canary_diff(store: ConfigStore, current: ConfigVersion | None, staged: StagedRelease) -> list[Line]:
     canary = ConfigVersion(staged.version, Action.STAGE, staged.document, secrets=staged.secrets)
     before = "" if current is None else store.show(current)
@@ -154,7 +165,7 @@ async def _in_use(store: ConfigStore, refusals: Sequence[ConfigRefusal]) -> dict
     return {entry.version: pretty_print(store.show(entry)) for entry in kept if entry is not None}
 
 
-def follows(ctx: RequestContext, store: InPlaceStore) -> tuple[WatchTarget, ...]:
+def follows(ctx: RequestContext, store: CommandStore) -> tuple[WatchTarget, ...]:
     """Return the watch targets for a configuration and its auxiliary keys."""
     if store.is_tree:
         return ctx.below(f"{store.key}/"), ctx.below(f"{store.key}@")
@@ -165,7 +176,7 @@ def _follows_document(ctx: RequestContext, key: str) -> tuple[WatchTarget, ...]:
     return WatchTarget(ctx.below(key).key, prefix=False), ctx.below(f"{key}@")
 
 
-async def store_of(ctx: RequestContext, warn: Callable[[str], None] = lambda _: None) -> InPlaceStore:
+async def store_of(ctx: RequestContext, warn: Callable[[str], None] = lambda _: None) -> CommandStore:
     """Return the store of the configuration that the URL names. The URL's ``tree`` is used only if no layout is known.
 
     Raises:
@@ -177,12 +188,12 @@ async def store_of(ctx: RequestContext, warn: Callable[[str], None] = lambda _: 
         (None, bool(ctx.query.text("tree"))) if form is None or form.is_ambiguous else (form.format, form.is_tree)
     )
     try:
-        return InPlaceStore(ctx.recipes, key, format=format, tree=is_tree, warn=warn, dry_run=False)
+        return CommandStore(ctx.recipes, key, format=format, tree=is_tree, warn=warn, dry_run=False)
     except ValueError as error:
         raise RequestError(str(error)) from None
 
 
-async def snapshot_of(ctx: RequestContext) -> InPlaceStore:
+async def snapshot_of(ctx: RequestContext) -> CommandStore:
     """Return a store that reads from one snapshot. Its next write fails if the configuration has changed since."""
     store = await store_of(ctx)
     await store.snapshot()
@@ -199,7 +210,7 @@ def address_of(ctx: RequestContext, path: str = "/configurations", **more: int) 
     return ctx.link(path, key=ctx.query.text("key"), tree=ctx.query.text("tree"), **more)
 
 
-async def publish_result(ctx: RequestContext, store: InPlaceStore, version: int, done: str) -> Done:
+async def publish_result(ctx: RequestContext, store: CommandStore, version: int, done: str) -> Done:
     """Return the message about a new version. It reports a failure if a process rejects the version."""
     refusals = await store.wait_refusals(version, seconds=REFUSAL_SECONDS)
     text = f"{done} This is version {version}."
@@ -238,6 +249,14 @@ async def _end_rollout(ctx: RequestContext) -> Page | Done:
             return Done(
                 "The canary rollout has changed, so it was not aborted. Check it again.", address, has_failed=True
             )
+        question = ask(
+            ctx,
+            f"Abort the canary rollout of {readable(store.key)}?",
+            f"Its instances leave version {staged.version}, by {readable(staged.who)}, and return to the active one.",
+            button="Abort rollout",
+        )
+        if question is not None:
+            return question
         await store.abort(why=why, who=who(ctx))
         return Done("The canary rollout was aborted. Its instances return to the active version.", address)
     current = await store.current()
