@@ -17,7 +17,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_signals]
 PRELUDE = """
 import os, shutil, signal, time
 from prometheus_client import CollectorRegistry
-from prometheus_client.multiprocess import MultiProcessCollector
 from recipes import Service
 from recipes._runtime import instruments
 from recipes.service import metrics, multiprocess_metrics
@@ -25,8 +24,15 @@ from recipes.service import metrics, multiprocess_metrics
 multiprocess_metrics.POLL_SECONDS = 0.01
 svc = Service("shop", endpoints="127.0.0.1:1")
 
+def files(registry=None):
+    from prometheus_client.multiprocess import MultiProcessCollector
+    return MultiProcessCollector(registry)
+
+def begin_writing_gauges():
+    metrics.begin_writing_gauges(os.environ["PROMETHEUS_MULTIPROC_DIR"], os.getpid())
+
 def values(name, collector=None):
-    families = (collector or MultiProcessCollector(None)).collect()
+    families = (collector or files()).collect()
     return [sample.value for family in families for sample in family.samples if sample.name == name]
 
 def wait_for(name, expected):
@@ -53,21 +59,16 @@ if not (child := os.fork()):
     instruments.instruments().lock_wait.record(1, {{"kind": "lock", "error.type": "OSError"}})
     instruments.instruments().failed_publishes.add(2)
     instruments.report_candidacy(svc, "planner", lambda: True)
-    metrics.begin_writing_gauges()
+    begin_writing_gauges()
     time.sleep({SECONDS_MAX})
     os._exit(0)
 wait_for("recipes_leader", [1])
 os.kill(child, signal.SIGKILL)
 os.wait()
-metrics.begin_writing_gauges()
+begin_writing_gauges()
 wait_for("recipes_leader", [])
 assert sorted(values("{WAITS}")) == [1, 2]
 assert values("recipes_publishes_failed_total") == [2]
-assert values("{WAITS}", svc.metrics()) == [1]
-
-registry = svc.metrics()
-MultiProcessCollector(registry)
-assert sorted(values("{WAITS}", registry)) == [1, 2]
 
 instruments.report_candidacy(svc, "planner", lambda: True)
 wait_for("recipes_leader", [1])
@@ -77,8 +78,32 @@ wait_for("recipes_leader", [0])
     assert run(tmp_path, program) == ""
 
 
+def test_registry_omits_the_metrics_that_a_multiprocess_collector_serves(tmp_path: Path) -> None:
+    program = f"""
+instruments.instruments().lock_wait.record(1, {{}})
+begin_writing_gauges()
+assert values("{WAITS}", svc.metrics()) == [1]
+
+beside = CollectorRegistry(auto_describe=True)
+files(beside)
+beside.register(svc.metrics())
+assert values("{WAITS}", beside) == [1]
+around = svc.metrics()
+files(around)
+assert values("{WAITS}", around) == [1]
+assert values("{WAITS}", svc.metrics()) == []
+assert values("{WAITS}", metrics.Collector(metrics.collect)) == [1]
+"""
+    assert run(tmp_path, program) == ""
+
+
 def test_directory_that_does_not_exist_is_ignored(tmp_path: Path) -> None:
-    assert run(tmp_path / "missing", "assert instruments.instruments() is None") == ""
+    program = """
+import prometheus_client.multiprocess
+assert instruments.instruments() is None
+assert values("recipes_sessions_lost_total", svc.metrics()) == [0]
+"""
+    assert run(tmp_path / "missing", program) == ""
 
 
 def test_file_that_cannot_be_written_is_reported_once_and_fails_no_call(tmp_path: Path) -> None:
