@@ -97,6 +97,20 @@ assert values("{WAITS}", metrics.Collector(metrics.collect)) == [1]
     assert run(tmp_path, program) == ""
 
 
+def test_gauges_are_polled_with_a_delay(tmp_path: Path) -> None:
+    program = """
+events = []
+def read():
+    events.append("read")
+    if len(events) > 2:
+        raise SystemExit(events != ["read", 0.01, "read"])
+    return []
+time.sleep = events.append
+multiprocess_metrics.poll_gauges(os.environ["PROMETHEUS_MULTIPROC_DIR"], read)
+"""
+    assert run(tmp_path, program) == ""
+
+
 def test_directory_that_does_not_exist_is_ignored(tmp_path: Path) -> None:
     program = """
 import prometheus_client.multiprocess

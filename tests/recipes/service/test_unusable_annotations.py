@@ -35,6 +35,11 @@ class Parcel:
     envelope: Envelope
 
 
+class Exchange(BaseModel):
+    request: Envelope
+    response: Envelope
+
+
 class Event(BaseModel, abc.ABC):
     @abc.abstractmethod
     def apply(self) -> None: ...
@@ -92,6 +97,7 @@ async def test_task_argument_that_is_a_bare_base_model_is_rejected_by_name() -> 
         (BaseModel, "its type is BaseModel"),
         (Envelope, "its field 'details' is BaseModel"),
         (Parcel, "its field 'envelope.details' is BaseModel"),
+        (Exchange, "its field '(request|response).details' is BaseModel"),
         (Event, "its type is an abstract class"),
         (Upload, "its field 'handle' is an arbitrary class"),
         (type[Paid], "its type is a class object"),
