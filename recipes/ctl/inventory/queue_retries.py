@@ -4,16 +4,18 @@ A queue with few attempt records has them all read, which is exact. Otherwise th
 earliest, for as long as they include retries. A generated id shows whether its job has moved, so few records are read.
 
 A run of recent dead letters counts among a queue's failures too, since a task that is not retried leaves nothing else.
-So do the failures that were saved before an operator dropped, cancelled or retried their jobs.
+So do the failures that were saved before an operator dropped, cancelled or retried their jobs: :class:`SavedFailures`.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from recipes.client.txn import Get
-from recipes.jobs.queue.keys import DEAD, DELAYED, LAST_FAILURES, TRIES, id_in, segment_end
+from recipes.client.types import KeyValue
+from recipes.jobs.queue.keys import DEAD, DELAYED, TRIES, id_in, segment_end
 from recipes.jobs.queue.search import origin_of
 from recipes.jobs.queue.store import QueueStore, Tries
 
@@ -54,6 +56,37 @@ class Retries(NamedTuple):
     since: int = 0
 
 
+class SavedFailures(NamedTuple):
+    """A queue's latest failures as they were before an operator's action. They replace all older attempt records.
+
+    Attributes:
+        error: As in :class:`Retries`.
+        attempts: As in :class:`Retries`.
+        since: As in :class:`Retries`.
+        revision: The revision at which they were saved, or 0.
+    """
+
+    error: str = ""
+    attempts: int = 0
+    since: int = 0
+    revision: int = 0
+
+    def encode(self) -> str:
+        """Return the value to store."""
+        return json.dumps({"error": self.error, "attempts": self.attempts, "since": self.since})
+
+    @classmethod
+    def decode(cls, item: KeyValue | None) -> SavedFailures:
+        """Parse the stored value. A missing or invalid one has no failures."""
+        if item is None:
+            return cls()
+        try:
+            saved = json.loads(item.value)
+            return cls(str(saved["error"]), int(saved["attempts"]), int(saved["since"]), item.mod_revision)
+        except (ValueError, KeyError, TypeError, OverflowError):
+            return cls()
+
+
 def may_be_retry(store: QueueStore, key: str) -> bool:
     """Return whether an item has left the key that its id names, or has an id that names none."""
     origin = origin_of(id_in(key))
@@ -75,27 +108,21 @@ async def recent_dead_letters(store: QueueStore, dead: int, now: float) -> list[
     return recent if len(recent) >= DEAD_LETTERS_MIN else []
 
 
-async def saved_failures(store: QueueStore, now: float) -> list[Tries]:
-    """Return the record that sums up the failures before an operator's recent action, if there is one."""
-    saved = Tries.decode(await store.client.get(store.base + LAST_FAILURES))
-    return [saved] if saved.dead_at and now < saved.dead_at + RECENT_SECONDS else []
-
-
-async def read_retries(store: QueueStore, time_ms: int, dead: Sequence[Tries]) -> Retries:
-    """Return a queue's retries at a time. ``dead`` has the records of its recent dead letters and saved failures."""
+async def read_retries(store: QueueStore, time_ms: int, dead: Sequence[Tries], saved: SavedFailures) -> Retries:
+    """Return a queue's retries at a time. ``dead`` has the records of its recent dead letters."""
     not_due = store.delayed_key(time_ms + 1, 0, "")
     records = await store.client.range(store.base + TRIES, prefix=True, count_only=True)
     if not records.count:
-        return _summary(dead, 0, is_partial=False)
+        return _summary(dead, saved, 0, is_partial=False)
     if records.count > RECORDS_MAX:
-        return await _from_delayed_keys(store, not_due, dead)
+        return await _from_delayed_keys(store, not_due, dead, saved)
     found = await store.client.range(store.base + TRIES, prefix=True, limit=2 * RECORDS_MAX)
     failed = [tries for tries in map(Tries.decode, found) if tries.has_failed]
     waiting = sum(tries.place.startswith(DELAYED) and store.base + tries.place >= not_due for tries in failed)
-    return _summary([*failed, *dead], waiting, is_partial=False)
+    return _summary([*failed, *dead], saved, waiting, is_partial=False)
 
 
-async def _from_delayed_keys(store: QueueStore, not_due: str, dead: Sequence[Tries]) -> Retries:
+async def _from_delayed_keys(store: QueueStore, not_due: str, dead: Sequence[Tries], saved: SavedFailures) -> Retries:
     moved: list[str] = []
     failed: dict[str, Tries] = {}
     start = store.base + DELAYED
@@ -118,7 +145,7 @@ async def _from_delayed_keys(store: QueueStore, not_due: str, dead: Sequence[Tri
     ends = {*moved[: PAGE_KEYS // 2], *moved[-PAGE_KEYS // 2 :]}
     failed |= await _failed_among(store, sorted(ends - failed.keys()))
     waiting = sum(key >= not_due for key in moved)
-    return _summary([*failed.values(), *dead], waiting, is_partial=page.more and waiting > 0)
+    return _summary([*failed.values(), *dead], saved, waiting, is_partial=page.more and waiting > 0)
 
 
 async def _failed_among(store: QueueStore, keys: Sequence[str]) -> dict[str, Tries]:
@@ -136,9 +163,11 @@ async def _records_of(store: QueueStore, keys: Sequence[str]) -> dict[str, Tries
     return records
 
 
-def _summary(failed: Sequence[Tries], waiting: int, *, is_partial: bool) -> Retries:
-    recent = sorted(failed, key=lambda tries: tries.mod_revision)[-RECENT_FAILURES:]
-    if not recent:
-        return Retries(waiting, is_partial)
+def _summary(failed: Sequence[Tries], saved: SavedFailures, waiting: int, *, is_partial: bool) -> Retries:
+    newer = [tries for tries in failed if tries.mod_revision >= saved.revision]
+    recent = sorted(newer, key=lambda tries: tries.mod_revision)[-RECENT_FAILURES:]
+    error = recent[-1].error if recent else saved.error
     attempts = sum(max(1, tries.count) for tries in recent)
-    return Retries(waiting, is_partial, recent[-1].error, attempts, recent[0].mod_revision)
+    if saved.attempts and len(recent) < RECENT_FAILURES:
+        return Retries(waiting, is_partial, error, saved.attempts + attempts, saved.since)
+    return Retries(waiting, is_partial, error, attempts, recent[0].mod_revision if recent else 0)

@@ -1,20 +1,20 @@
 """An operator's actions on jobs: retry, cancel and discard.
 
 Each action removes or resets the attempt records that show that a queue is failing, although nothing has succeeded.
-So it first saves a summary of those failures, which counts like a recent dead letter.
+So it first saves a summary of those failures, which expires when a new dead letter would stop being recent. The
+library's own methods save none, because that would add several requests to each of their calls.
 """
 
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Collection
 
 from recipes._core.handlers.redelivery import is_store_full
 from recipes._runtime.denied_requests import IfPermitted
 from recipes.client.txn import Delete, ModRevision
 from recipes.ctl.inventory.backlog import queue_backlog
-from recipes.ctl.inventory.queue_retries import RECENT_SECONDS, may_be_retry
+from recipes.ctl.inventory.queue_retries import RECENT_SECONDS, SavedFailures, may_be_retry
 from recipes.ctl.inventory.queues import has_succeeded
 from recipes.errors import ClientError
 from recipes.jobs.queue.cancel import CancelResult, cancel_job
@@ -22,7 +22,7 @@ from recipes.jobs.queue.keys import DEAD, DELAYED, LAST_FAILURES, id_in, segment
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.search import PAGE_KEYS
 from recipes.jobs.queue.status import find_job
-from recipes.jobs.queue.store import QueueStore, Tries
+from recipes.jobs.queue.store import QueueStore
 
 DISCARDS_PER_TXN = 50
 """Each takes two of a txn's 128 operations."""
@@ -34,7 +34,7 @@ async def _save_failures(store: QueueStore) -> None:
         with IfPermitted():
             retries = (await queue_backlog(client, store.name)).retries
             if retries.attempts and not await has_succeeded(client, store.name, retries.since):
-                summary = Tries(retries.attempts, retries.error, dead_at=int(time.time()))
+                summary = SavedFailures(retries.error, retries.attempts, retries.since)
                 lease = await client.grant_lease(RECENT_SECONDS)
                 await client.put(store.base + LAST_FAILURES, summary.encode(), lease=lease)
     except ClientError as error:

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 import pytest
 import pytest_asyncio
 
+from kvserver.errors import NoSpaceError, PermissionDeniedError
 from recipes import Client, Queue, Topic
 from recipes.client.txn import Delete, Put
 from recipes.ctl.cli import main
@@ -21,6 +22,10 @@ from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.live_catalog import LiveCatalog
 from recipes.ctl.inventory.metrics import RecipeCollector
 from recipes.ctl.inventory.queue_activity import read_states
+from recipes.ctl.operations import jobs as actions
+from recipes.errors import ClientError
+from recipes.jobs.queue.keys import LAST_FAILURES
+from recipes.jobs.queue.store import QueueStore
 from tests.recipes.leases import revoke_all
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -136,13 +141,103 @@ async def test_action_on_a_queue_that_has_recovered_does_not_make_it_failing(
 ) -> None:
     monkeypatch.setattr(queues, "WATCH_SECONDS", SECONDS_MAX)
     mail = Queue(kv, "mail")
-    await mail.put("bad", id="a")
-    await mail.put_many(["good", "waiting"])
-    async with mail.consumer(ttl=600) as jobs:
-        await (await jobs.claim(timeout=SECONDS_MAX)).nack("no answer", delay=HOUR)
-        await (await jobs.claim(timeout=SECONDS_MAX)).ack()
+    await fail(mail, "a")
+    await succeed(mail)
     await operator.kvctl("queue cancel mail a")
     assert (await read_states(kv, ["mail"]))["mail"].retries.attempts == 0
+
+
+async def fail(mail: Queue, ids: str, error: str = "no answer") -> None:
+    """Let a job with each id fail once, and wait for an hour."""
+    async with mail.consumer(ttl=600) as jobs:
+        for job_id in ids:
+            await mail.put("text", id=job_id)
+            await (await jobs.claim(timeout=SECONDS_MAX)).nack(error, delay=HOUR)
+
+
+async def succeed(mail: Queue) -> None:
+    await mail.put("text")
+    async with mail.consumer(ttl=600) as jobs:
+        await (await jobs.claim(timeout=SECONDS_MAX)).ack()
+
+
+async def cancel(kv: Client, ids: str) -> None:
+    for job_id in ids:
+        assert await actions.cancel(QueueStore(kv, "mail"), job_id)
+
+
+async def is_failing(kv: Client) -> bool:
+    return (await read_states(kv, ["mail"]))["mail"].is_failing
+
+
+async def test_queue_without_jobs_is_failing_for_a_new_exporter_until_the_saved_failures_expire(
+    kv: Client, operator: Operator, endpoint: str, namespace: str
+) -> None:
+    await fail(Queue(kv, "mail"), "a")
+    await cancel(kv, "a")
+    async with watching(endpoint, namespace, kv) as started_later:
+        assert started_later.metric("queue_failing") == [1]
+        await kv.revoke_lease((await kv.get(f"queues/mail/{LAST_FAILURES}")).lease_id)
+        await eventually(lambda: started_later.metric("queue_failing") != [1])
+
+
+async def test_actions_do_not_count_a_failure_again(kv: Client, operator: Operator) -> None:
+    mail = Queue(kv, "mail")
+    await fail(mail, "a")
+    for job_id in "xy":
+        await mail.put("later", id=job_id, delay=HOUR)
+    await cancel(kv, "xy")
+    assert (await read_states(kv, ["mail"]))["mail"].retries.attempts == 1
+    await fail(mail, "b", "newer")
+    retries = (await read_states(kv, ["mail"]))["mail"].retries
+    assert (retries.attempts, retries.error) == (2, "newer")
+
+
+async def test_success_before_the_removed_failures_does_not_count(kv: Client, operator: Operator) -> None:
+    mail = Queue(kv, "mail")
+    await fail(mail, "z")
+    await succeed(mail)
+    await fail(mail, IDS)
+    await cancel(kv, IDS)
+    assert await is_failing(kv)
+
+
+async def test_queue_fails_again_after_it_has_recovered_from_saved_failures(kv: Client, operator: Operator) -> None:
+    mail = Queue(kv, "mail")
+    await fail(mail, "z")
+    await cancel(kv, "z")
+    await succeed(mail)
+    await fail(mail, IDS)
+    assert await is_failing(kv)
+
+
+async def test_action_raises_no_alert_if_the_last_success_has_been_compacted(kv: Client, operator: Operator) -> None:
+    mail = Queue(kv, "mail")
+    await fail(mail, "a")
+    await succeed(mail)
+    await operator.catch_up()
+    await kv.compact((await kv.put("other", "")).revision)
+    await cancel(kv, "a")
+    await operator.catch_up()
+    assert operator.metric("queue_failing") == [0]
+
+
+@pytest.mark.parametrize("value", ["", "[]", '{"attempts": "many", "since": 1, "error": ""}'])
+async def test_invalid_saved_failures_are_ignored(kv: Client, value: str) -> None:
+    await kv.put(f"queues/mail/{LAST_FAILURES}", value)
+    assert not await is_failing(kv)
+
+
+@pytest.mark.parametrize("refusal", [NoSpaceError, PermissionDeniedError])
+async def test_action_goes_on_if_the_failures_cannot_be_saved(
+    kv: Client, operator: Operator, refusal: type[NoSpaceError], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def put(*arguments: object, **options: object) -> None:
+        raise ClientError(refusal.code, refusal.message)
+
+    await fail(Queue(kv, "mail"), "a")
+    monkeypatch.setattr(Client, "put", put)
+    await cancel(kv, "a")
 
 
 async def test_failure_that_a_full_store_cannot_record_is_no_success(kv: Client) -> None:
