@@ -12,7 +12,7 @@ from recipes.testing import EmbeddedCluster
 from tests.recipes.ctl.console import browser as browsers
 from tests.recipes.ctl.console.browser import Browser, running_console
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release]
 
 PAGES = {
     "service": "Services",
