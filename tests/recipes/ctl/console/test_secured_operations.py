@@ -9,6 +9,7 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client
+from recipes.client.cluster import Cluster
 from recipes.ctl.console.options import Options
 from recipes.ctl.console.server import Console
 from recipes.ctl.inventory.alerts import monitor
@@ -129,6 +130,15 @@ async def test_session_of_a_deleted_user_stays_ended(console: Console, root: Cli
 async def test_leader_hands_over_before_its_removal_and_a_member_without_a_quorum_counts_as_responding(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    was_leader_at_removal = []
+    original = Cluster.remove_member
+
+    async def remove_member(self: Cluster, member: int) -> object:
+        async with Client(next(one.endpoint for one in cluster.members if one.name == leader.name), timeout=30) as kv:
+            was_leader_at_removal.append((await kv.maintenance.status()).is_leader)
+        return await original(self, member)
+
+    monkeypatch.setattr(Cluster, "remove_member", remove_member)
     async with EmbeddedCluster(3, flags=CHEAP) as cluster:
         access = ClusterAccess(cluster.endpoints, timeout=30)
         async with Console(access, Options(port=0)) as console:
@@ -137,7 +147,7 @@ async def test_leader_hands_over_before_its_removal_and_a_member_without_a_quoru
             await submit(ann, "/members", do="remove", member=f"{leader.id:x}")
             assert "first transfers leadership" in ann.text
             await ann.press("Remove it", sure=leader.name)
-            # Without the transfer, the others would still be waiting for their election timeout.
+            assert was_leader_at_removal == [False]
             assert (f"Removed {leader.name}" in ann.text, "There is no leader" in ann.text) == (True, False)
             assert console._visitors.anonymous.monitor.leader.id != leader.id
 

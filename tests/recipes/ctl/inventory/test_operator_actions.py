@@ -22,6 +22,7 @@ from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.live_catalog import LiveCatalog
 from recipes.ctl.inventory.metrics import RecipeCollector
 from recipes.ctl.inventory.queue_activity import read_states
+from recipes.ctl.inventory.queue_retries import Retries
 from recipes.ctl.operations import jobs as actions
 from recipes.errors import ClientError
 from recipes.jobs.queue.keys import LAST_FAILURES
@@ -183,9 +184,10 @@ async def test_queue_without_jobs_is_failing_for_a_new_exporter_until_the_saved_
 
 async def test_actions_do_not_count_a_failure_again(kv: Client, operator: Operator) -> None:
     mail = Queue(kv, "mail")
-    await fail(mail, "a")
     for job_id in "xy":
         await mail.put("later", id=job_id, delay=HOUR)
+    assert (await read_states(kv, ["mail"]))["mail"].retries == Retries()
+    await fail(mail, "a")
     await cancel(kv, "xy")
     assert (await read_states(kv, ["mail"]))["mail"].retries.attempts == 1
     await fail(mail, "b", "newer")
