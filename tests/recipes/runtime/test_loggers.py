@@ -109,8 +109,9 @@ def test_every_module_logs_through_the_librarys_logger_factory():
                     found.add(path)
                 case ast.Call(func=ast.Attribute(attr="Logger")):
                     found.add(path)
-    # network_check.py is exempt, because it only adds a filter to one of Tornado's loggers.
+    # These two are exempt, because they only add a filter to the loggers of other libraries.
     found.remove(root / "discovery" / "network_check.py")
+    found.remove(root / "service" / "process" / "starting_worker.py")
     assert found == {root / "_runtime" / "loggers.py"}, "use recipes._runtime.loggers.get_logger"
 
 
