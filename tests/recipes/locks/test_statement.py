@@ -23,6 +23,7 @@ from tests.support.line_counts import lines_run
         ("WITH gone AS (DELETE FROM a RETURNING *) SELECT * FROM gone", {"a"}),
         ("SET LOCAL x = ';'; -- it's next\nUPDATE a SET n = 1", {"a"}),
         ("SET x = 1; TRUNCATE a", set()),
+        ("ALTER TABLE a ADD FOREIGN KEY (n) REFERENCES b ON UPDATE CASCADE ON DELETE SET NULL", set()),
         ("/* first */ CALL save(1)", set()),
     ],
 )
@@ -88,6 +89,7 @@ def test_insert_that_reads_its_own_table_is_recognized(sql: str, tables: set[str
         ("ANALYZE SELECT * FROM a", ()),
         ("CREATE TEMPORARY TABLE a (n int)", ()),
         ("SELECT 'commit'", ()),
+        ("CREATE PROCEDURE p() AS $body$ BEGIN NULL; COMMIT; END $body$", ("mariadb",)),
     ],
 )
 def test_commit_is_recognized(sql: str, vendors: tuple[str, ...]) -> None:
