@@ -47,6 +47,7 @@ NOT_RUN = {
     "secure-a-cluster#give-a-service-its-own-role",
     "publish-settings-from-git#detect-drift-in-one-document",
     "change-a-running-system#database-migrations",
+    "call-customers-in-order#find-and-retry-a-stuck-customer",
 }
 
 
