@@ -317,7 +317,7 @@ async def test_console_shows_what_the_certificates_user_may_read(secured):
             assert "payroll" not in ann.text
             return "shop.ship" in ann.text
 
-        assert await shows_queue("/keys")
+        assert await shows_queue(f"/keys?below={secured.namespace}queues/")
         assert await shows_queue("/users")
         assert await shows_queue(f"/queues?in={secured.namespace}")
 
