@@ -16,7 +16,7 @@ def ignore_used_space(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let producers see the quota, but not how much of it is used, so that their backlogs can fill the store."""
 
     async def quota_alone(client: Client) -> StoreSpace:
-        return (await store_space(client))._replace(used=0)
+        return (await store_space(client))._replace(used=0, file_bytes=0)
 
     monkeypatch.setattr(gauge, "store_space", quota_alone)
 
