@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 def store(monkeypatch):
     """A store whose sessions have no connection, and whose time stands at zero."""
     monkeypatch.setattr(sessions, "now", Mock(return_value=0.0))
-    monkeypatch.setattr(sessions, "Monitor", lambda connection: AsyncMock())
+    monkeypatch.setattr(sessions, "Monitor", lambda connection: AsyncMock(has_failed_login=False))
     monkeypatch.setattr(sessions, "OnDemandCatalog", lambda client: AsyncMock())
     connection = Mock(user=None, client=AsyncMock)
     connection.as_user.return_value = connection
