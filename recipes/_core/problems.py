@@ -1,7 +1,7 @@
 """How a recipe reports a problem: a lasting state in which it does not do its job.
 
 A problem is logged when it begins and when it ends, and is counted in the gauge ``recipes.problems``. On a service's
-client it also appears in ``svc.health()`` and in the store (:mod:`recipes.service.problem_record`).
+client it also appears in ``svc.health()`` and in the store (:mod:`recipes.service.monitoring.problem_record`).
 
 A problem that keeps coming and going logs at most three warnings per minute.
 """

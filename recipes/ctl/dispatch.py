@@ -7,12 +7,12 @@ from typing import BinaryIO
 
 from kvserver.system.bounded_input import InputTooLargeError
 from kvserver.system.textfile import readable
+from recipes.ctl.command_tree import build
 from recipes.ctl.core.commands import Command, UnknownCommandError
 from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_SUCCESS, CommandError, bad_args
 from recipes.ctl.core.flags import FlagError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.startup import resume_gc
-from recipes.ctl.tree import build
 
 
 def run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], environ: Mapping[str, str]) -> int:

@@ -20,9 +20,9 @@ from recipes._runtime.event_loops.forking import after_fork_hooks, register_afte
 from recipes._runtime.lifecycle import start_detached
 from recipes._runtime.loggers import get_logger
 from recipes.client.lease_clock import now
-from recipes.service import loop_watchdog, metrics
-from recipes.service.health import BLOCKED, DRAINING, STARTING, Verdicts, verdicts_of
-from recipes.service.probes import call_on_daemon_thread
+from recipes.service.monitoring import loop_watchdog, metrics
+from recipes.service.monitoring.health import BLOCKED, DRAINING, STARTING, Verdicts, verdicts_of
+from recipes.service.monitoring.probes import call_on_daemon_thread
 from recipes.service.runtime import Runtime
 
 logger = get_logger(__name__)

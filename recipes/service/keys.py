@@ -2,7 +2,7 @@
 
 - ``services.processes/<service>/<digest>/<process>``: leased; the worker record of one process;
 - ``services.processes/<service>/problems/<process>.json``: leased; exists while a process has problems
-  (:mod:`recipes.service.problem_record`);
+  (:mod:`recipes.service.monitoring.problem_record`);
 - ``services.handlers/<service>/<digest>.json``: a list of handlers, shared by all processes that run the same ones;
 - ``services.schedulers/<service>/<digest>/<position>``: leased; a process's place among those that serve the stored
   schedules of the same tasks;

@@ -19,7 +19,7 @@ PROXIED = frozenset(
         "recipes.discovery.registry.Registry",
         "recipes.jobs.cron.cron.Cron",
         "recipes.jobs.once.once.Once",
-        "recipes.jobs.queue.consumer.Consumer",
+        "recipes.jobs.queue.consuming.consumer.Consumer",
         "recipes.jobs.queue.job.Job",
         "recipes.jobs.queue.queue.Queue",
         "recipes.jobs.work.work.Work",

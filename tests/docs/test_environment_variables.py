@@ -6,7 +6,7 @@ import re
 
 from recipes._runtime.environment import variables_of
 from recipes.client.transport.environment import config_of
-from recipes.ctl.tree import build
+from recipes.ctl.command_tree import build
 from tests.tools.pages import ROOT
 
 VARIABLE = re.compile(r"\bKVCTL_[A-Z_]*[A-Z]\b")

@@ -43,7 +43,7 @@ def test_shell_blocks_have_no_comments_or_other_syntax_that_zsh_misreads() -> No
 
 
 def test_examples_in_help_texts_have_no_syntax_that_zsh_misreads() -> None:
-    for module in ("kvserver/cli.py", "recipes/ctl/tree.py"):
+    for module in ("kvserver/cli.py", "recipes/ctl/command_tree.py"):
         examples = "".join(re.findall(r"(?m)^\$ .*\n", (ROOT / module).read_text().replace('"""', "")))
         assert examples
         assert list(misread_by_zsh(f"```console\n{examples}```\n")) == []

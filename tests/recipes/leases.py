@@ -13,7 +13,7 @@ from recipes import Client
 from recipes.client.lease_reuse import Spare, SpareLeases
 from recipes.client.transport.keepalive import LeaseKeeper
 from recipes.client.types import LeaseLike, lease_id_of
-from recipes.ctl.inventory.queue_retries import RECENT_SECONDS
+from recipes.ctl.inventory.backlogs.queue_retries import RECENT_SECONDS
 from recipes.jobs.work.work import KEEP_RESULTS
 from tests.support import as_user
 

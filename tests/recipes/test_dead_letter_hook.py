@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from recipes import Client, DeadLetter, Put, Queue, QueueItem, Topic, Work, sync
-from recipes.jobs.queue import dead_letter_hook
+from recipes.jobs.queue.consuming import dead_letter_hook
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from tests.support.waiting import eventually
 

@@ -24,7 +24,7 @@ ALLOWED = {
     "_runtime/event_loops/loop_shutdown.py": "tells the library's tasks from the application's when a loop shuts down",
     "discovery/routing/http_call.py": "HTTP libraries raise the same exception before and after a request was sent",
     "discovery/routing/httpx_transports.py": "httpx does not tell a transport whether it may read the body",
-    "service/loop_watchdog.py": "the report of a blocked event loop names the blocking line",
+    "service/monitoring/loop_watchdog.py": "the report of a blocked event loop names the blocking line",
     "service/handlers/declaration_site.py": "recognizes a module that is imported twice",
     "service/process/application_server.py": "web servers have no API through which an application finds them",
     "service/shutdown.py": "a signal handler that is called on behalf of a signal needs a frame argument",

@@ -1,4 +1,4 @@
 """Commands that inspect and manage recipe state.
 
-Start with ``tree.py``.
+Start with ``declarations.py``.
 """

@@ -9,8 +9,8 @@ from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, is_table_on_terminal, one_name, print_json, show
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.inventory.cron_jobs import read_cron_jobs, runs
-from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.cron.cron_jobs import read_cron_jobs, runs
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.operations.cron_trigger import trigger
 from recipes.jobs.cron.history import delete_job
 from recipes.jobs.schedules.store import ScheduleStore

@@ -23,8 +23,8 @@ from recipes.ctl.admin.console import cannot_listen, connection_of, listen_addre
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
-from recipes.ctl.inventory.live_catalog import LiveCatalog
-from recipes.ctl.inventory.metrics import RecipeCollector
+from recipes.ctl.inventory.live.live_catalog import LiveCatalog
+from recipes.ctl.inventory.live.metrics import RecipeCollector
 
 POLL_SECONDS = 1.0
 """Poll interval for reporting that the cluster became unreachable or recovered."""

@@ -18,10 +18,10 @@ from recipes.client.key_ranges import to_text
 from recipes.ctl.core.application import connected
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.inventory.growth import read_growth
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.names import is_unknown_queue
-from recipes.ctl.inventory.scanning import sample_roles
+from recipes.ctl.inventory.backlogs.growth import read_growth
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.names import is_unknown_queue
+from recipes.ctl.inventory.reading.scanning import sample_roles
 from recipes.errors import RecipeError
 
 logger = get_logger(__name__)

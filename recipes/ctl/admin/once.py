@@ -7,9 +7,9 @@ from recipes.client.types import Json
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.inventory.access import scan_permitted
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.leases import lease_ttls
+from recipes.ctl.inventory.reading.access import scan_permitted
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.leases import lease_ttls
 from recipes.jobs.once.keys import ONCE, RECORD
 from recipes.jobs.once.once import OnceRecord as Work
 

@@ -20,7 +20,7 @@ from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.alerts.cluster_alerts import NOT_CHECKED, Alert
 from recipes.ctl.inventory.alerts.diagnosis import diagnose
-from recipes.service.problem_record import ProcessProblem
+from recipes.service.monitoring.problem_record import ProcessProblem
 
 Record = dict[str, Json]
 

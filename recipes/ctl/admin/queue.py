@@ -19,11 +19,11 @@ from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.alerts.queue_causes import causes, last_error
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.queue_activity import read_states
-from recipes.ctl.inventory.queue_state import QueueState
-from recipes.ctl.inventory.queues import queue_names
-from recipes.ctl.inventory.task_results import TaskResults, read_task_results
+from recipes.ctl.inventory.backlogs.queue_state import QueueState
+from recipes.ctl.inventory.backlogs.queues import queue_names
+from recipes.ctl.inventory.backlogs.task_results import TaskResults, read_task_results
+from recipes.ctl.inventory.live.queue_activity import read_states
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.operations.jobs import discard_dead, retry_dead, run_retries_now
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue
 from recipes.jobs.queue.store import QueueStore

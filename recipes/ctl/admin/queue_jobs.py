@@ -15,8 +15,8 @@ from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.inventory.backlog import written_by
-from recipes.ctl.inventory.jobs import (
+from recipes.ctl.inventory.backlogs.backlog import written_by
+from recipes.ctl.inventory.backlogs.jobs import (
     CANCEL_OUTCOMES,
     NO_RECORD,
     PREVIEW_BYTES_MAX,
@@ -25,7 +25,7 @@ from recipes.ctl.inventory.jobs import (
     read_values,
     running_jobs,
 )
-from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.inventory.summaries import brief
 from recipes.ctl.operations import jobs as job_actions
 from recipes.jobs.queue.listing import ListedJob, read_page

@@ -11,8 +11,8 @@ from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.leases import lease_ttls
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.leases import lease_ttls
 from recipes.ctl.inventory.services import instances, requested_statuses, services
 from recipes.ctl.operations.instance_status import set_status
 from recipes.formats import Format, Native, format_of

@@ -8,9 +8,9 @@ from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import is_table_on_terminal, one_name, show
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.queues import inboxes
-from recipes.ctl.inventory.worker_pools import pools, read_pool
+from recipes.ctl.inventory.backlogs.queues import inboxes
+from recipes.ctl.inventory.backlogs.worker_pools import pools, read_pool
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.jobs.queue.status import read_counts
 from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.work.work import Work

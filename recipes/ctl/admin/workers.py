@@ -11,7 +11,7 @@ from recipes.client.types import Json
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.inventory.summaries import handler_counts
 from recipes.ctl.inventory.workers import WorkerInfo, list_workers
 

@@ -10,8 +10,8 @@ from recipes._core.quantities import count as count
 from recipes._core.quantities import length as length
 from recipes._core.quantities import many as many
 from recipes._core.quantities import size as size
+from recipes.ctl.inventory.live.timeline import Span
 from recipes.ctl.inventory.summaries import handler_counts as handler_counts
-from recipes.ctl.inventory.timeline import Span
 
 _UNCLEAR_SPACE = re.compile(r"(?<![^ /]) | (?![^ /])|[^\S ]|␣")
 """Matches every space but a single, plain one between two words, and the character that stands for such a space."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
+from recipes.config.admin.command_store import CommandStore
+from recipes.config.admin.config_form import recorded_form
 from recipes.config.documents.document import DocumentFormat, any_text, format_of, nest, read_document
 from recipes.config.internals import check_replacement
 from recipes.config.json_schema.editing import UNDECIDED
 from recipes.config.json_schema.schema import SchemaReport
-from recipes.config.tools.command_store import CommandStore
-from recipes.config.tools.config_form import recorded_form
 from recipes.ctl.console import values
 from recipes.ctl.inventory.secret_mask import SecretMask
 from recipes.ctl.inventory.summaries import as_text

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from recipes.client.client import Client
 from recipes.client.retry import is_transient
-from recipes.ctl.inventory.live_catalog import LiveCatalog
+from recipes.ctl.inventory.live.live_catalog import LiveCatalog
 from recipes.errors import ClientError
 
 IDLE_SECONDS = 600.0

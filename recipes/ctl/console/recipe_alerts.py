@@ -8,7 +8,7 @@ from recipes.ctl.console.formatting import many
 from recipes.ctl.console.request_context import RequestContext
 from recipes.ctl.inventory.alerts.recipe_alerts import ANYWHERE, PAGES, resources_below
 from recipes.ctl.inventory.catalog import Catalog
-from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 
 NAMESPACES_MAX = 30
 """The maximum number of namespaces on a page."""

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from kvserver.limits import LOCATED_REVISIONS_MAX
 from recipes.ctl.console.formatting import when
 from recipes.ctl.console.request_context import RequestContext
-from recipes.ctl.inventory.timeline import Span
+from recipes.ctl.inventory.live.timeline import Span
 from recipes.ctl.operations.undelete.revision_times import times_of
 
 

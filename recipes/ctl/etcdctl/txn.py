@@ -7,6 +7,7 @@ from io import BytesIO
 
 from kvserver.proto import rpc_pb2
 from kvserver.system.bounded_input import STDIN, InputTooLargeError, read_line
+from recipes.ctl.command_tree import del_command, get_command, put_command
 from recipes.ctl.core.commands import Command, UnknownCommandError
 from recipes.ctl.core.exit_codes import (
     EXIT_BAD_CONNECTION,
@@ -24,7 +25,6 @@ from recipes.ctl.core.transport import CallError
 from recipes.ctl.etcdctl.delete import delete_request
 from recipes.ctl.etcdctl.get import range_request
 from recipes.ctl.etcdctl.put import put_request
-from recipes.ctl.tree import del_command, get_command, put_command
 
 _RESULTS = {
     "=": rpc_pb2.Compare.EQUAL,

@@ -12,6 +12,7 @@ from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from kvserver.system.bounded_input import InputTooLargeError, read_line
 from recipes._runtime.environment import variables_of
+from recipes.ctl.command_tree import watch_command
 from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_INTERRUPTED, EXIT_INVALID_INPUT, CommandError, bad_args
 from recipes.ctl.core.flags import FlagError, FlagSet
 from recipes.ctl.core.gotext import quote, raw
@@ -20,7 +21,6 @@ from recipes.ctl.core.resuming_watches import ResumingWatches, Watch, cancel_tex
 from recipes.ctl.core.settings import request_bytes_max
 from recipes.ctl.core.tokenizer import split_words
 from recipes.ctl.core.transport import CallError
-from recipes.ctl.tree import watch_command
 
 _BAD_NUMBER = "bad number of arguments"
 

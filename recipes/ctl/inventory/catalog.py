@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from kvserver.proto import kv_pb2
 from recipes.client.key_ranges import to_text
-from recipes.ctl.inventory.backlog import Backlog
-from recipes.ctl.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, role_of
+from recipes.ctl.inventory.backlogs.backlog import Backlog
+from recipes.ctl.inventory.reading.key_classifier import BULK_PARTS, KeyRole, RecipeKind, role_of
 from recipes.formats import Native
 from recipes.locks.keys import queue_of
 
@@ -71,7 +71,7 @@ class Resource:
         kind: The recipe.
         namespace: The namespace, or "" for locks and configurations.
         name: The resource's name.
-        parts: Its keys by ``part`` and ``rest`` (:class:`~recipes.ctl.inventory.key_classifier.KeyRole`), in
+        parts: Its keys by ``part`` and ``rest`` (:class:`~recipes.ctl.inventory.reading.key_classifier.KeyRole`), in
             creation order.
         released_at: When a key was last deleted; for a lock, when it was last released.
         consumer_seen_at: When a queue's consumer last gave up a claim or its place in the wait list.

@@ -1,7 +1,7 @@
 """Finds the configurations in a store.
 
 A configuration can have any key, so it is recognized by its auxiliary keys, such as its history or schema
-(:mod:`recipes.ctl.inventory.key_classifier`).
+(:mod:`recipes.ctl.inventory.reading.key_classifier`).
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.client.txn import Get
-from recipes.config.tools.config_form import recorded_form
-from recipes.ctl.inventory.access import read_permitted
-from recipes.ctl.inventory.key_classifier import RecipeKind, role_of
-from recipes.ctl.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
+from recipes.config.admin.config_form import recorded_form
+from recipes.ctl.inventory.reading.access import read_permitted
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind, role_of
+from recipes.ctl.inventory.reading.scanning import KeyRange, KeyScan, shared_bulk_prefix
 
 READS_CONCURRENT_MAX = 50
 

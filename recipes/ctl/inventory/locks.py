@@ -20,10 +20,10 @@ from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
-from recipes.ctl.inventory.access import read_permitted
-from recipes.ctl.inventory.key_classifier import RecipeKind, role_of
-from recipes.ctl.inventory.leases import LeaseTtl, lease_ttls
-from recipes.ctl.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
+from recipes.ctl.inventory.reading.access import read_permitted
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind, role_of
+from recipes.ctl.inventory.reading.leases import LeaseTtl, lease_ttls
+from recipes.ctl.inventory.reading.scanning import KeyRange, KeyScan, shared_bulk_prefix
 from recipes.locks.keys import CONTENDER_PATTERN, queue_of
 
 GETS_MAX = 100

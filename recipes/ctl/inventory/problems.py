@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from recipes.client.client import Client
-from recipes.ctl.inventory.access import scan_permitted
 from recipes.ctl.inventory.catalog import Resource
+from recipes.ctl.inventory.reading.access import scan_permitted
 from recipes.service.keys import PROCESSES, problems_prefix
-from recipes.service.problem_record import ProcessProblem, decode_problems
+from recipes.service.monitoring.problem_record import ProcessProblem, decode_problems
 
 
 async def read_problems(client: Client, service: str | None = None) -> list[ProcessProblem]:

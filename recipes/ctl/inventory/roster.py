@@ -10,7 +10,7 @@ from typing import NamedTuple
 from recipes.jobs.queue.keys import HOOK_QUEUE
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.keys import handler_list_key, service_in, split_process_key
-from recipes.service.problem_record import ProcessProblem, decode_problems
+from recipes.service.monitoring.problem_record import ProcessProblem, decode_problems
 from recipes.service.worker_info import HandlerInfo, WorkerInfo, decode_declared, decode_workers
 
 

@@ -20,11 +20,11 @@ from recipes.client.key_ranges import resolve, to_bytes, to_text
 from recipes.client.pagination import list_range
 from recipes.client.txn import Get
 from recipes.client.types import Json
+from recipes.config.admin.config_form import document_format
 from recipes.config.documents.document import HIDDEN, HIDDEN_CHANGED, any_text, nest
 from recipes.config.documents.history import recorded_secrets
 from recipes.config.keys import HISTORY, REFUSED, SCHEMA, STAGED
 from recipes.config.secrets.redaction import NOT_SHOWN, Redactor
-from recipes.config.tools.config_form import document_format
 from recipes.errors import ClientError, CompactedError
 
 PROBES_MAX = 64

@@ -5,9 +5,9 @@ from __future__ import annotations
 from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.txn import Get
-from recipes.ctl.inventory.access import scan_permitted
 from recipes.ctl.inventory.catalog import Catalog
-from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.access import scan_permitted
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.inventory.roster import Roster
 from recipes.service.keys import HANDLER_LISTS, PROCESSES
 from recipes.service.worker_info import HandlerInfo, WorkerInfo, read_workers

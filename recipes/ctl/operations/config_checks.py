@@ -8,13 +8,13 @@ from typing import cast
 
 from kvserver.system.textfile import BOM
 from recipes.client.types import Json
+from recipes.config.admin.command_store import CommandStore
+from recipes.config.admin.processes import ProcessList
 from recipes.config.documents.document import HIDDEN, Path, read_document, walk, write_document
 from recipes.config.documents.history import ConfigVersion
 from recipes.config.internals import check_replacement
 from recipes.config.json_schema.bases import merge
 from recipes.config.model.presets import is_preset_group, omitted_presets, shared_default
-from recipes.config.tools.command_store import CommandStore
-from recipes.config.tools.processes import ProcessList
 from recipes.errors import ConfigInvalidError
 
 PROGRAM_VALUE = "<value in the program>"

@@ -8,10 +8,10 @@ from typing import NamedTuple
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.client.txn import ModRevision, Put
-from recipes.ctl.inventory.cron_jobs import read_cron_jobs, read_job_state, runs
-from recipes.ctl.inventory.cron_state import ACTIVE, UNKNOWN
-from recipes.ctl.inventory.names import names_below
-from recipes.ctl.inventory.stored_schedules import tasks_without_worker
+from recipes.ctl.inventory.cron.cron_jobs import read_cron_jobs, read_job_state, runs
+from recipes.ctl.inventory.cron.cron_state import ACTIVE, UNKNOWN
+from recipes.ctl.inventory.cron.stored_schedules import tasks_without_worker
+from recipes.ctl.inventory.reading.names import names_below
 from recipes.errors import ClientError, RecipeError
 from recipes.jobs.cron.active_runs import SKIPPED
 from recipes.jobs.cron.keys import CRON_WORKERS

@@ -13,9 +13,9 @@ from collections.abc import Collection
 from recipes._core.handlers.redelivery import is_store_full
 from recipes._runtime.denied_requests import IfPermitted
 from recipes.client.txn import Delete, ModRevision
-from recipes.ctl.inventory.backlog import queue_backlog
-from recipes.ctl.inventory.queue_retries import RECENT_SECONDS, SavedFailures, may_be_retry
-from recipes.ctl.inventory.queues import has_succeeded
+from recipes.ctl.inventory.backlogs.backlog import queue_backlog
+from recipes.ctl.inventory.backlogs.queue_retries import RECENT_SECONDS, SavedFailures, may_be_retry
+from recipes.ctl.inventory.backlogs.queues import has_succeeded
 from recipes.errors import ClientError
 from recipes.jobs.queue.cancel import CancelResult, cancel_job
 from recipes.jobs.queue.keys import DEAD, DELAYED, LAST_FAILURES, id_in, segment_end

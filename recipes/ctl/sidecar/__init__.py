@@ -1,4 +1,4 @@
 """Sidecar commands, which make the recipes available to programs in any language.
 
-Start with ``tree.py``.
+Start with ``declarations.py``.
 """

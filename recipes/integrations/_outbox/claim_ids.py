@@ -8,8 +8,8 @@ from recipes._core.live_scan import live_scan
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.integrations._outbox.rows import digest
+from recipes.jobs.queue.consuming.dead_letter_hook import read_dead_item
 from recipes.jobs.queue.dead_ids import original_id
-from recipes.jobs.queue.dead_letter_hook import read_dead_item
 from recipes.jobs.queue.debounce import is_debounced
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.keys import DEAD, id_in, queue_base

@@ -25,7 +25,7 @@ from recipes.errors import ClientError
 from recipes.integrations._outbox.key_choice import KeyChoice
 from recipes.integrations._outbox.tables import Database, DatabaseError, Oldest, OutboxTable
 from recipes.locks.election import Election
-from recipes.service.problem_record import ProblemRecord
+from recipes.service.monitoring.problem_record import ProblemRecord
 from recipes.service.runtime import Runtime
 from recipes.service.supervisor import LoopSupervisor
 

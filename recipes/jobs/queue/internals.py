@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from recipes._core.handlers.attempt import Handler
 from recipes._core.handlers.host import Host
+from recipes.jobs.queue.consuming.worker_loop import RunOptions
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
-from recipes.jobs.queue.worker_loop import RunOptions
 
 
 async def run_on_host(queue: Queue, host: Host, handler: Handler[Job], options: RunOptions) -> None:

@@ -11,7 +11,7 @@ from recipes import Txn, Version
 from recipes._core.blocking import owner
 from recipes.jobs.cron.active_runs import ActiveRuns
 from recipes.jobs.cron.worker_list import WorkerList
-from recipes.jobs.queue.producer import Enqueue
+from recipes.jobs.queue.producing.producer import Enqueue
 from recipes.jobs.queue.status import StoredJob
 from recipes.jobs.queue.store import Tries
 

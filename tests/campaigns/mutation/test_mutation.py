@@ -130,7 +130,7 @@ def test_every_module_has_own_tests_that_are_used_by_default():
         ("recipes/_core/backlogs/limit.py", "tests/recipes/backlogs/test_crowded_store.py"),
         ("recipes/pubsub/backlog_limit.py", "tests/recipes/backlogs/test_crowded_store.py"),
         ("kvserver/web/jsonpb.py", "tests/kvserver/web/test_jsonpb.py"),
-        ("recipes/ctl/admin/tree.py", "tests/recipes/ctl/admin/test_cron.py"),
+        ("recipes/ctl/admin/declarations.py", "tests/recipes/ctl/admin/test_cron.py"),
     ],
 )
 def test_own_tests_include_those_written_for_the_module(module, test):

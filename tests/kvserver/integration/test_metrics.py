@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from recipes.ctl.inventory.metrics import GAUGES
+from recipes.ctl.inventory.live.metrics import GAUGES
 from tests.support.certificates import TestAuthority
 from tests.support.clusters import ClusterProcesses
 from tests.support.etcd import etcdctl

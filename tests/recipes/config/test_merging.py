@@ -9,12 +9,12 @@ import pytest
 from pydantic import AliasChoices, BaseModel, BeforeValidator, Discriminator, Field, Tag, model_validator
 
 from recipes import Client, ConfigStore
+from recipes.config.admin.stored_bases import merged_view
 from recipes.config.json_schema.bases import Base, declared_only, merge, schema_with_bases, sources
 from recipes.config.json_schema.field_type import FieldType, _Variant
 from recipes.config.model import binding
 from recipes.config.model.binding import Binding
 from recipes.config.reading.loader import Invalid, Loader
-from recipes.config.tools.stored_bases import merged_view
 from tests.recipes.config.generated_models import OWN, Generator
 
 pytestmark = pytest.mark.slow

@@ -7,8 +7,8 @@ from pydantic import BaseModel
 
 from kvserver.errors import Code
 from recipes import ConfigStore
-from recipes.config.tools import processes
-from recipes.config.tools.stored_bases import merged_view
+from recipes.config.admin import processes
+from recipes.config.admin.stored_bases import merged_view
 from recipes.errors import ClientError, ConfigInvalidError
 from tests.recipes.config.commands import store_schemas
 

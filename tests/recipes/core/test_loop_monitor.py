@@ -17,7 +17,7 @@ from recipes.discovery.health_check import HealthCheck
 from recipes.discovery.registration import Registration
 from recipes.jobs.cron.worker_list import WorkerList
 from recipes.pubsub.consumer_group.shard import Shard
-from recipes.service.loop_watchdog import LoopWatchdog
+from recipes.service.monitoring.loop_watchdog import LoopWatchdog
 from recipes.service.registration import Announcer
 from recipes.service.topics.declared_limits import DeclaredLimits
 from tests.recipes.odd_failures.faults import ERRORS, DeadlinePassed

@@ -18,11 +18,11 @@ from pathlib import Path
 from google.protobuf.message import Message
 
 from kvserver.node.core.membership import cluster_id_of, member_id_of
-from recipes.ctl.admin.tree import RECIPES
+from recipes.ctl.admin.declarations import RECIPES
 from recipes.ctl.cli import main
 from recipes.ctl.core.commands import APPLICATION
 from recipes.ctl.core.transport import Client
-from recipes.ctl.sidecar.tree import SIDECARS
+from recipes.ctl.sidecar.declarations import SIDECARS
 from tests.support.etcd import newest
 from tests.support.processes import ProcessFailedError, StartTimeoutError, free_port
 

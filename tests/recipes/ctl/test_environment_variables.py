@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from recipes.ctl.command_tree import build
 from recipes.ctl.core import two_clusters
-from recipes.ctl.tree import build
 from tests.recipes.ctl.test_safe_defaults import KEYS, Store, server, store
 
 __all__ = ["server", "store"]

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
+from recipes.ctl.command_tree import build
 from recipes.ctl.core.usage import flag_lines
-from recipes.ctl.tree import build
 
 
 def defaults_in_help(name):

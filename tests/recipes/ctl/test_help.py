@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from recipes.ctl.command_tree import build
 from recipes.ctl.core.usage import help_text
-from recipes.ctl.tree import build
 from tests.support.etcd import OLD, newest
 
 ROOT = Path(__file__).parents[3]

@@ -6,10 +6,10 @@ import io
 
 import pytest
 
+from recipes.ctl.command_tree import build
 from recipes.ctl.core import progress
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.progress import ProgressLine
-from recipes.ctl.tree import build
 
 
 class Errors(io.BytesIO):

@@ -19,10 +19,10 @@ from recipes import Service
 from recipes.client.core import Core
 from recipes.client.transport.settings import ChannelConfig, SocketFile
 from recipes.ctl.cli import main
+from recipes.ctl.command_tree import GLOBAL_FLAGS, build
 from recipes.ctl.core import transport
 from recipes.ctl.core.commands import Command
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
-from recipes.ctl.tree import GLOBAL_FLAGS, build
 from tests.support.processes import NodeProcess, free_port
 
 pytestmark = pytest.mark.slow

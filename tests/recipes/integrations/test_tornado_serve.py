@@ -383,7 +383,7 @@ import signal, sys
 from recipes import Service
 svc = Service("shop")
 svc.register(port=8000)
-import recipes.service.running, recipes.service.internals
+import recipes.service.start_imports, recipes.service.internals
 assert "tornado" not in sys.modules
 from recipes.integrations.tornado import ServiceHTTPClient
 ServiceHTTPClient(svc)

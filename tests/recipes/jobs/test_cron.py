@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from recipes import Client, Cron, Fire, OutcomeUnknownError, Put
 from recipes.client import server_clock
 from recipes.client.session import Attempts
-from recipes.ctl.inventory.cron_jobs import runs
+from recipes.ctl.inventory.cron.cron_jobs import runs
 from recipes.jobs.cron import cron as cron_module
 from recipes.jobs.cron.active_runs import ActiveRuns
 from recipes.jobs.cron.held_run import HeldRun

@@ -10,8 +10,8 @@ import pytest_asyncio
 
 from recipes import Client, Delivery, Job, Queue, Service, Topic, Work
 from recipes._core.handlers import dead_letter_count
+from recipes.jobs.queue.consuming.dead_letter_hook import read_dead_item
 from recipes.jobs.queue.dead_ids import original_id
-from recipes.jobs.queue.dead_letter_hook import read_dead_item
 from recipes.jobs.queue.txn_writes import QueueWrites
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually

@@ -3,8 +3,8 @@
 import pytest
 
 from recipes import Client, Queue
-from recipes.ctl.inventory.backlog import queue_backlog
-from recipes.ctl.inventory.queues import claims
+from recipes.ctl.inventory.backlogs.backlog import queue_backlog
+from recipes.ctl.inventory.backlogs.queues import claims
 from recipes.jobs.queue.keys import PARKED
 from recipes.jobs.queue.listing import read_page
 from recipes.jobs.queue.status import TaskStats, read_stats, read_status
@@ -43,7 +43,7 @@ async def test_parked_jobs_are_counted_and_listed_as_delayed(kv: Client, workers
 
 
 async def test_older_parked_jobs_do_not_hide_the_running_ones(kv: Client, monkeypatch) -> None:
-    monkeypatch.setattr("recipes.ctl.inventory.queues.CLAIMS_MAX", 2)
+    monkeypatch.setattr("recipes.ctl.inventory.backlogs.queues.CLAIMS_MAX", 2)
     store = QueueStore(kv, "mail")
     for job_id in "abcdefghi":
         await kv.put(store.claim_key(job_id), PARKED)

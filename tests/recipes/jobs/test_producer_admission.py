@@ -14,9 +14,9 @@ from recipes._core.backlogs.limit import BacklogLimit
 from recipes._core.handlers.backpressure import Refusal
 from recipes._core.metadata import encode_metadata
 from recipes._core.store_quota import StoreSpace
-from recipes.jobs.queue import group_commit
 from recipes.jobs.queue.debounce import put_debounced
 from recipes.jobs.queue.keys import RECEIPTS, queue_base
+from recipes.jobs.queue.producing import group_commit
 from recipes.jobs.queue.txn_writes import QueueWrites, check_acceptance
 from tests.recipes.leases import revoke_unannounced
 from tests.support.clock import NEVER

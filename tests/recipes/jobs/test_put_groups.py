@@ -12,7 +12,7 @@ import pytest_asyncio
 from kvserver.errors import Code
 from recipes import Client, ClientError, OutcomeUnknownError, Queue
 from recipes.client.transport.channel import Channel
-from recipes.jobs.queue import group_commit
+from recipes.jobs.queue.producing import group_commit
 from recipes.testing import compact
 from tests.recipes.conftest import Connect
 from tests.recipes.jobs.test_put_once import take_all

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client, OutcomeUnknownError, Queue
-from recipes.jobs.queue import group_commit
+from recipes.jobs.queue.producing import group_commit
 from recipes.jobs.queue.status import read_status
 from recipes.testing import compact, drop_connection
 from tests.recipes.conftest import Connect

@@ -8,7 +8,8 @@ import random
 import pytest
 
 from recipes import Client, Job, Put, Queue, Session
-from recipes.jobs.queue import delayed_items, idle_consumers
+from recipes.jobs.queue import delayed_items
+from recipes.jobs.queue.consuming import idle_consumers
 from tests.recipes.jobs.test_queue import Clock, clock, in_line
 from tests.recipes.jobs.test_queue_load import Meter, fill, meter, working
 from tests.support.waiting import eventually

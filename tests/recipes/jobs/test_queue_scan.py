@@ -8,10 +8,10 @@ from unittest.mock import Mock
 import pytest
 
 from recipes import Put, Queue, Session
-from recipes.jobs.queue import watcher
+from recipes.jobs.queue.consuming import watcher
+from recipes.jobs.queue.consuming.watcher import QueueWatcher
 from recipes.jobs.queue.ready_order import ReadyOrder
 from recipes.jobs.queue.store import ItemPosition
-from recipes.jobs.queue.watcher import QueueWatcher
 from tests.recipes.jobs.test_queue import clock
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX

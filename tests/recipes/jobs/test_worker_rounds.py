@@ -15,11 +15,11 @@ from recipes._core.handlers.attempt import Handler
 from recipes._core.handlers.crash_isolation import Suspicion
 from recipes._core.handlers.dispatcher import Dispatcher
 from recipes.errors import SessionLostError, UnavailableError
-from recipes.jobs.queue import ack_batcher, candidates
-from recipes.jobs.queue.ack_batcher import ACK_WAIT_SECONDS, AckBatcher
-from recipes.jobs.queue.job_attempt import JobAttempt
-from recipes.jobs.queue.source import _Refusal
-from recipes.jobs.queue.worker_loop import WorkerLoop
+from recipes.jobs.queue.consuming import ack_batcher, candidates
+from recipes.jobs.queue.consuming.ack_batcher import ACK_WAIT_SECONDS, AckBatcher
+from recipes.jobs.queue.consuming.job_attempt import JobAttempt
+from recipes.jobs.queue.consuming.source import _Refusal
+from recipes.jobs.queue.consuming.worker_loop import WorkerLoop
 from tests.support.interceptor import Requests
 from tests.support.waiting import eventually
 

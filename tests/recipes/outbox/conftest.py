@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from recipes.integrations._outbox import held_rows, kept_rows, monitor, relay
-from recipes.service import problem_record
+from recipes.service.monitoring import problem_record
 from tests.recipes.outbox.shop import Shop
 from tests.support.databases import DatabaseServer, MariaDB, PostgreSQL
 

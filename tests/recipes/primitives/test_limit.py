@@ -13,7 +13,7 @@ import pytest_asyncio
 
 from recipes import Client, ClientError, Limit, sync
 from recipes.client.transport.channel import Channel
-from recipes.ctl.inventory.key_classifier import role_of
+from recipes.ctl.inventory.reading.key_classifier import role_of
 from recipes.primitives.rate_limiter import limit as limit_module
 from recipes.primitives.rate_limiter import windows
 from tests.recipes.conftest import Connect

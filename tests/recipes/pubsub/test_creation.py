@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client, Topic
-from recipes.ctl.inventory.topics import lost_by_group
+from recipes.ctl.inventory.backlogs.topics import lost_by_group
 from recipes.pubsub.consumer_group.creation import create_group
 from recipes.pubsub.consumer_group.losses.expired_messages import fold_expired
 from recipes.pubsub.consumer_group.service_subscriber import ServiceSubscriber

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client, Topic
-from recipes.ctl.inventory.topics import lost_by_group, read_groups
+from recipes.ctl.inventory.backlogs.topics import lost_by_group, read_groups
 from recipes.pubsub.consumer_group.admin.seek import seek
 from recipes.pubsub.consumer_group.offsets import PARTIAL_BATCHES_MAX, ShardProgress
 from tests.recipes.pubsub.groups import COUNT, KEYS, take

@@ -11,7 +11,7 @@ import pytest_asyncio
 from pydantic import BaseModel
 
 from recipes import Client, Delivery, Message, Service, Topic
-from recipes.ctl.inventory.topics import lost_by_group, read_groups
+from recipes.ctl.inventory.backlogs.topics import lost_by_group, read_groups
 from recipes.pubsub import handled_messages, trimmer
 from recipes.pubsub.consumer_group.admin.seek import seek
 from recipes.pubsub.consumer_group.admin.steering import (

@@ -9,7 +9,7 @@ import pytest
 from kvserver.errors import Code, TooManyOperationsError
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes import Client, Topic
-from recipes.ctl.inventory.topics import lost_by_group
+from recipes.ctl.inventory.backlogs.topics import lost_by_group
 from recipes.errors import NO_SPACE_TEXT, ClientError
 from recipes.pubsub.consumer_group.losses.lost_messages import TXN_OPERATIONS_MAX, group_progress
 from recipes.pubsub.trimmer import TRIM_KEYS, Trimmer

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from recipes import Topic
-from recipes.ctl.inventory.topics import lost_by_group
+from recipes.ctl.inventory.backlogs.topics import lost_by_group
 from recipes.errors import UnavailableError
 from recipes.pubsub import trimmer
 from recipes.pubsub.trimmer import Trimmer

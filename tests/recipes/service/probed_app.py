@@ -18,7 +18,8 @@ from prometheus_client import Counter, Gauge, make_asgi_app, make_wsgi_app
 import recipes
 import recipes.sync
 from recipes.client import retry
-from recipes.service import child_probes, loop_watchdog, store_poll
+from recipes.service import child_probes
+from recipes.service.monitoring import loop_watchdog, store_poll
 
 KIND = os.environ["KIND"]
 PORT = int(os.environ["PORT"])

@@ -14,7 +14,7 @@ from kvserver.server import Server
 from recipes import Service, Tls
 from recipes.client.transport.client_certificate import read_certificate
 from recipes.client.transport.tls import reloading_context
-from recipes.service import certificate_monitor
+from recipes.service.monitoring import certificate_monitor
 from tests.support.certificates import TestAuthority, bare_certificate
 from tests.support.clock import Clock
 from tests.support.waiting import eventually

@@ -17,9 +17,9 @@ from prometheus_client import REGISTRY, generate_latest
 from recipes._runtime import instruments
 from recipes.service import child_probes
 from recipes.service.child_probes import VERDICT_SECONDS, ChildProcesses
-from recipes.service.health import BLOCKED, STARTING, Verdicts
-from recipes.service.loop_watchdog import BLOCKED_SECONDS
-from recipes.service.metrics import Collector
+from recipes.service.monitoring.health import BLOCKED, STARTING, Verdicts
+from recipes.service.monitoring.loop_watchdog import BLOCKED_SECONDS
+from recipes.service.monitoring.metrics import Collector
 from tests.recipes.service.probing import Scrape
 from tests.support.clock import Clock
 from tests.support.platforms import needs_linux

@@ -19,7 +19,8 @@ import os, shutil, signal, time
 from prometheus_client import CollectorRegistry
 from recipes import Service
 from recipes._runtime import instruments
-from recipes.service import metrics, multiprocess_metrics
+from recipes.service.monitoring import metrics
+from recipes.service.monitoring import multiprocess_metrics
 
 multiprocess_metrics.POLL_SECONDS = 0.01
 svc = Service("shop", endpoints="127.0.0.1:1")

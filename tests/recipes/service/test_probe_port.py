@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.service import probe_port
-from recipes.service.probe_port import ProbePortError, listen, parse_address
+from recipes.service.monitoring import probe_port
+from recipes.service.monitoring.probe_port import ProbePortError, listen, parse_address
 from tests.support.processes import free_port
 
 

@@ -22,11 +22,11 @@ from recipes import Client, ClientError, Service, UnavailableError
 from recipes._runtime import instruments
 from recipes.client import retry
 from recipes.discovery import health_check, network_check
-from recipes.service import store_poll
 from recipes.service.child_probes import combine
-from recipes.service.health import BLOCKED, DRAINING, REFUSED, STARTING, Verdicts
-from recipes.service.metrics import Collector
-from recipes.service.probes import OwnProcess, ProbeServer, call_on_daemon_thread
+from recipes.service.monitoring import store_poll
+from recipes.service.monitoring.health import BLOCKED, DRAINING, REFUSED, STARTING, Verdicts
+from recipes.service.monitoring.metrics import Collector
+from recipes.service.monitoring.probes import OwnProcess, ProbeServer, call_on_daemon_thread
 from recipes.testing import FaultProxy
 from tests.recipes.integrations import tornado_server
 from tests.recipes.service.probing import Scrape, get
@@ -280,7 +280,7 @@ async def test_forked_child_does_not_keep_the_port_open(svc: Service) -> None:
 async def test_forked_child_that_leaves_the_block_does_not_wait_for_the_parents_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("recipes.service.probes.CLOSE_SECONDS_MAX", 10 * SECONDS_MAX)
+    monkeypatch.setattr("recipes.service.monitoring.probes.CLOSE_SECONDS_MAX", 10 * SECONDS_MAX)
     port = free_port()
     with ProbeServer(f"127.0.0.1:{port}", OwnProcess(Service("shop").health)) as server:
         child = multiprocessing.get_context("fork").Process(target=server.__exit__)
@@ -349,7 +349,7 @@ async def test_metrics_are_recorded_before_the_first_scrape(probe_port: int) -> 
 
 
 async def test_idle_connection_is_closed_with_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes.service.probes.CLOSE_SECONDS_MAX", SECONDS_MAX)
+    monkeypatch.setattr("recipes.service.monitoring.probes.CLOSE_SECONDS_MAX", SECONDS_MAX)
     port = free_port()
     with socket.socket() as idle:
         idle.settimeout(SECONDS_MAX)

@@ -399,7 +399,7 @@ async def test_service_start_can_be_retried_after_creating_handler_loops_fails(m
     svc = make()
     svc.task(name="work")(lambda: None)
     with monkeypatch.context() as patch:
-        patch.setattr("recipes.service.running.HandlerLoops", lambda *_: 1 / 0)
+        patch.setattr("recipes.service.start_imports.HandlerLoops", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             await svc.start()
     async with svc:

@@ -57,7 +57,7 @@ async def test_producer_warns_once_when_its_jobs_queue_up_without_a_worker(make,
 
 
 async def test_renamed_task_is_reported_apart_from_one_whose_pool_is_down(make, kvctl: Kvctl, caplog, monkeypatch):
-    monkeypatch.setattr("recipes.ctl.inventory.queues.WATCH_SECONDS", 0.01)
+    monkeypatch.setattr("recipes.ctl.inventory.backlogs.queues.WATCH_SECONDS", 0.01)
     old, new = make(), make(pools=["default"])
 
     async def function() -> None: ...

@@ -10,7 +10,7 @@ import pytest
 
 from kvserver import __version__
 from recipes import Client, Service
-from recipes.ctl.inventory.key_classifier import RecipeKind, role_of
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind, role_of
 from recipes.testing import expire_session
 from tests.support.waiting import eventually
 

@@ -64,7 +64,7 @@ SERIALIZES_ITSELF = frozenset({"ConfigStore"})
 REEXPORTED = frozenset(
     {
         ("recipes.discovery.registry", "Registration"),
-        ("recipes.jobs.queue.consumer", "Job"),
+        ("recipes.jobs.queue.consuming.consumer", "Job"),
         ("recipes.pubsub.consumer_group.group_subscriber", "Delivery"),
     }
 )

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 from kvserver.system.textfile import BOM
 from recipes.client.types import Json
+from recipes.config.admin.command_store import CommandStore
 from recipes.config.documents.document import flatten, nest
 from recipes.config.documents.history import Action, ConfigVersion
 from recipes.config.internals import parse_document
 from recipes.config.json_schema.editing import describe_changes, is_same_data
 from recipes.config.store import ConfigStore
-from recipes.config.tools.command_store import CommandStore
 from recipes.errors import ConfigInvalidError
 
 

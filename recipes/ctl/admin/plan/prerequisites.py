@@ -12,13 +12,13 @@ from recipes.client.auth import Permission
 from recipes.client.client import Client
 from recipes.client.transport.permission_advice import Need
 from recipes.client.transport.permission_errors import is_granted
+from recipes.config.admin.preview import preview_start
 from recipes.config.documents.document import Raw
 from recipes.config.hot_config import HotConfig
 from recipes.config.keys import HISTORY
 from recipes.config.reading.reload_problems import describe_version
-from recipes.config.tools.preview import preview_start
 from recipes.ctl.admin.plan.findings import Finding, Plan, listed
-from recipes.ctl.inventory.access import User, own_user, permissions_of
+from recipes.ctl.inventory.reading.access import User, own_user, permissions_of
 from recipes.ctl.inventory.service_grants import grants_for
 from recipes.discovery.discovery import Discovery
 from recipes.integrations._outbox.tables import DatabaseError, MissingTableError

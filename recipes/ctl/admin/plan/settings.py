@@ -8,10 +8,7 @@ from typing import Any
 from recipes._runtime.denied_requests import if_permitted
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.client import Client
-from recipes.config.documents.document import Raw
-from recipes.config.hot_config import HotConfig
-from recipes.config.internals import keys_read_by
-from recipes.config.tools.stored_models import (
+from recipes.config.admin.stored_models import (
     StoredModels,
     ignored_fields,
     is_stored,
@@ -19,6 +16,9 @@ from recipes.config.tools.stored_models import (
     layouts_read_by,
     read_models,
 )
+from recipes.config.documents.document import Raw
+from recipes.config.hot_config import HotConfig
+from recipes.config.internals import keys_read_by
 from recipes.ctl.admin.plan.findings import Finding, Plan, listed
 from recipes.ctl.inventory.configurations import configuration_keys
 from recipes.service.worker_info import read_workers

@@ -16,8 +16,8 @@ from recipes.client.key_ranges import to_text
 from recipes.ctl.admin.plan.findings import Finding, Plan
 from recipes.ctl.admin.plan.groups import waiting_messages
 from recipes.ctl.admin.plan.handlers import Deployed, HandlerId
-from recipes.ctl.inventory.access import read_permitted, relative
-from recipes.ctl.inventory.scanning import KeyRange, KeyScan
+from recipes.ctl.inventory.reading.access import read_permitted, relative
+from recipes.ctl.inventory.reading.scanning import KeyRange, KeyScan
 from recipes.jobs.schedules.keys import NAMED, schedules_base
 from recipes.pubsub.consumer_group.layout import read_created_group
 from recipes.pubsub.consumer_group.offsets import ShardProgress

@@ -8,6 +8,10 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 
 from recipes._runtime.arguments import author
+from recipes.config.admin.command_store import CommandStore
+from recipes.config.admin.config_form import recorded_form
+from recipes.config.admin.processes import ProcessList
+from recipes.config.admin.stored_bases import merged_view
 from recipes.config.documents.history import Action, ConfigVersion
 from recipes.config.documents.rollout import StagedRelease, describe_outdated, describe_reach
 from recipes.config.internals import kept_version
@@ -16,10 +20,6 @@ from recipes.config.reader import HISTORY_VERSIONS
 from recipes.config.reporting.reports import ConfigRefusal
 from recipes.config.reporting.status import notes_on
 from recipes.config.store import ConfigStore
-from recipes.config.tools.command_store import CommandStore
-from recipes.config.tools.config_form import recorded_form
-from recipes.config.tools.processes import ProcessList
-from recipes.config.tools.stored_bases import merged_view
 from recipes.ctl.console.confirmation import ask
 from recipes.ctl.console.diff import Line, compare
 from recipes.ctl.console.formatting import many, readable
@@ -29,7 +29,7 @@ from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.ctl.console.urls import RequestError
 from recipes.ctl.inventory.configurations import below, locate
-from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 
 VERSIONS = 20
 IN_USE_MAX = 3

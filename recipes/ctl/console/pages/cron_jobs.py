@@ -9,8 +9,8 @@ from recipes.ctl.console.formatting import readable
 from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.recipe_alerts import elsewhere
 from recipes.ctl.console.request_context import Done, Page, RequestContext
-from recipes.ctl.inventory.cron_jobs import cron_names, read_cron_jobs, runs
-from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.cron.cron_jobs import cron_names, read_cron_jobs, runs
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.operations.cron_trigger import trigger
 from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS, RUNS, SCHEDULES
 from recipes.jobs.schedules.keys import STORED_SCHEDULES

@@ -11,8 +11,8 @@ from recipes.ctl.console.formatting import many, visible
 from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.revision_ages import written_when
 from recipes.ctl.console.urls import RequestError
-from recipes.ctl.inventory.access import read_permitted
-from recipes.ctl.inventory.scanning import KeyRange
+from recipes.ctl.inventory.reading.access import read_permitted
+from recipes.ctl.inventory.reading.scanning import KeyRange
 from recipes.ctl.inventory.secret_mask import SecretMask
 from recipes.ctl.operations.undelete.lost_keys import Loss, is_in, losses_backwards, newest_revision, read_losses
 from recipes.ctl.operations.undelete.plan import RestoreAction, RestoreStep, plan_for_loss

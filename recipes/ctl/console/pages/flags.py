@@ -6,11 +6,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from recipes.client.types import Json
+from recipes.config.admin.stored_bases import MergedView
 from recipes.config.documents.document import Path
 from recipes.config.flags import Flag, flag_from_fields
 from recipes.config.json_schema.schema import Schema, field_paths, is_flag
 from recipes.config.model.presets import lost_presets, shared_default
-from recipes.config.tools.stored_bases import MergedView
 from recipes.ctl.console.urls import Query, RequestError
 
 

@@ -12,7 +12,14 @@ from recipes.ctl.console.pagination import ROWS_MAX, cursor_pager
 from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.revision_ages import ages
 from recipes.ctl.console.urls import RequestError
-from recipes.ctl.inventory.jobs import CANCEL_OUTCOMES, NO_RECORD, locate_job, read_job, read_values, running_jobs
+from recipes.ctl.inventory.backlogs.jobs import (
+    CANCEL_OUTCOMES,
+    NO_RECORD,
+    locate_job,
+    read_job,
+    read_values,
+    running_jobs,
+)
 from recipes.ctl.operations.jobs import cancel
 from recipes.jobs.queue.cancel import CancelResult
 from recipes.jobs.queue.keys import QUEUES, queue_base

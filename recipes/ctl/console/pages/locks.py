@@ -17,9 +17,9 @@ from recipes.ctl.console.revision_ages import ages
 from recipes.ctl.console.search import fold
 from recipes.ctl.console.urls import RequestError
 from recipes.ctl.inventory.catalog import Catalog
-from recipes.ctl.inventory.key_classifier import RecipeKind
 from recipes.ctl.inventory.lock_holders import LockState, lock_states
 from recipes.ctl.inventory.locks import GETS_MAX, queues, read_queues
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.inventory.summaries import brief
 from recipes.service.keys import LEADERS
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.recipe_alerts import elsewhere
 from recipes.ctl.console.request_context import Page, RequestContext
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.names import names_below
 from recipes.ctl.inventory.partitions import read_group
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.names import names_below
 from recipes.primitives.keys import PARTITIONS, partitioner_base
 
 

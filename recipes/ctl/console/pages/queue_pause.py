@@ -8,7 +8,7 @@ from recipes.ctl.console.formatting import visible
 from recipes.ctl.console.pages.configurations import who
 from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.urls import RequestError
-from recipes.ctl.inventory.names import is_unknown_queue
+from recipes.ctl.inventory.reading.names import is_unknown_queue
 from recipes.jobs.queue.pause import pause_queue, resume_queue
 from recipes.jobs.queue.store import QueueStore
 

@@ -14,11 +14,11 @@ from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.revision_ages import ages
 from recipes.ctl.console.urls import RequestError
 from recipes.ctl.inventory.alerts.queue_causes import causes, last_error, retrying
-from recipes.ctl.inventory.jobs import read_job
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.leases import lease_ttls
-from recipes.ctl.inventory.queue_activity import read_states
-from recipes.ctl.inventory.queues import claims, queue_names
+from recipes.ctl.inventory.backlogs.jobs import read_job
+from recipes.ctl.inventory.backlogs.queues import claims, queue_names
+from recipes.ctl.inventory.live.queue_activity import read_states
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.leases import lease_ttls
 from recipes.ctl.inventory.summaries import brief
 from recipes.ctl.operations.jobs import discard_dead, retry_dead, run_retries_now
 from recipes.jobs.queue.keys import DEAD, QUEUES

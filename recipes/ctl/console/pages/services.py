@@ -9,8 +9,8 @@ from recipes.ctl.console.pagination import ROWS_MAX, paged
 from recipes.ctl.console.recipe_alerts import elsewhere
 from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.urls import RequestError
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.leases import lease_ttls
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.leases import lease_ttls
 from recipes.ctl.inventory.services import instances, requested_statuses, services
 from recipes.ctl.operations.instance_status import set_status
 from recipes.discovery.keys import SERVICES, WORKERS

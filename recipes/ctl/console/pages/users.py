@@ -15,7 +15,7 @@ from recipes.ctl.console.confirmation import ask
 from recipes.ctl.console.formatting import visible
 from recipes.ctl.console.request_context import Done, Page, RequestContext
 from recipes.ctl.console.urls import RequestError
-from recipes.ctl.inventory.access import certificate_user, own_user
+from recipes.ctl.inventory.reading.access import certificate_user, own_user
 from recipes.errors import ClientError
 
 ROOT = "root"

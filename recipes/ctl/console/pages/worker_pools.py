@@ -7,9 +7,9 @@ from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.recipe_alerts import elsewhere
 from recipes.ctl.console.request_context import Page, RequestContext
 from recipes.ctl.console.revision_ages import ages
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.queues import inboxes, pool_names
-from recipes.ctl.inventory.worker_pools import read_pool
+from recipes.ctl.inventory.backlogs.queues import inboxes, pool_names
+from recipes.ctl.inventory.backlogs.worker_pools import read_pool
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.jobs.queue.keys import queue_base
 from recipes.jobs.queue.status import read_counts
 from recipes.jobs.queue.store import QueueStore

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.recipe_alerts import elsewhere
 from recipes.ctl.console.request_context import Page, RequestContext
-from recipes.ctl.inventory.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.inventory.workers import HandlerInfo, WorkerInfo, read_roster
 from recipes.service.keys import PROCESSES
 

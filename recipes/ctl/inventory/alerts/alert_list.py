@@ -10,7 +10,7 @@ from recipes.ctl.inventory import space
 from recipes.ctl.inventory.alerts.cluster_alerts import NOT_CHECKED, Alert, alerts, worst_first
 from recipes.ctl.inventory.alerts.monitor import MemberState, Monitor
 from recipes.ctl.inventory.alerts.recipe_alerts import recipe_alerts
-from recipes.ctl.inventory.live_catalog import LiveCatalog
+from recipes.ctl.inventory.live.live_catalog import LiveCatalog
 from recipes.errors import ClientError
 
 

@@ -20,16 +20,16 @@ from recipes.ctl.inventory.alerts.alert_list import list_alerts
 from recipes.ctl.inventory.alerts.cluster_alerts import NOT_CHECKED, Alert
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.alerts.monitor import Monitor
+from recipes.ctl.inventory.backlogs.queues import is_being_claimed
+from recipes.ctl.inventory.backlogs.topics import write_times
 from recipes.ctl.inventory.catalog import Catalog, Resource
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.live_catalog import LiveCatalog
+from recipes.ctl.inventory.live.live_catalog import LiveCatalog
+from recipes.ctl.inventory.live.queue_activity import states_in
 from recipes.ctl.inventory.problems import read_problems
-from recipes.ctl.inventory.queue_activity import states_in
-from recipes.ctl.inventory.queues import is_being_claimed
-from recipes.ctl.inventory.topics import write_times
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.errors import ClientError
 from recipes.pubsub.keys import TopicKeys
-from recipes.service.problem_record import ProcessProblem
+from recipes.service.monitoring.problem_record import ProcessProblem
 
 
 class Diagnosis(NamedTuple):

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from recipes._core.quantities import count, length, many
-from recipes.ctl.inventory.queue_state import BusySlots, QueueState
+from recipes.ctl.inventory.backlogs.queue_state import BusySlots, QueueState
 from recipes.ctl.inventory.roster import Absence
 
 ERROR_CHARS_MAX = 100

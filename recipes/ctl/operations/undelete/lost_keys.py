@@ -22,7 +22,7 @@ from kvserver.wire.errors import GrpcError
 from recipes.client.client import Client
 from recipes.client.key_ranges import resolve
 from recipes.client.transport.rpc import MessageStream
-from recipes.ctl.inventory.scanning import KeyRange
+from recipes.ctl.inventory.reading.scanning import KeyRange
 from recipes.ctl.operations.undelete.recipe_keys import is_bookkeeping, is_routine
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, UnavailableError
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from kvserver.proto.kv_pb2 import KeyValue
 from recipes.client.client import Client
 from recipes.client.pagination import list_range
-from recipes.ctl.inventory.leases import lease_ttls
+from recipes.ctl.inventory.reading.leases import lease_ttls
 from recipes.ctl.operations.undelete.lost_keys import Loss
 from recipes.ctl.operations.undelete.recipe_keys import is_held
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from kvserver.proto.kv_pb2 import KeyValue
 from recipes.client.key_ranges import to_text
 from recipes.config.keys import HISTORY, READERS
-from recipes.ctl.inventory.key_classifier import role_of
+from recipes.ctl.inventory.reading.key_classifier import role_of
 from recipes.jobs.cron.keys import CRON_BOOKKEEPING
 from recipes.jobs.queue.keys import CLAIMS, PAUSED, QUEUE_BOOKKEEPING, QUEUE_ITEM_PATTERN
 from recipes.jobs.schedules.keys import SCHEDULE_BOOKKEEPING

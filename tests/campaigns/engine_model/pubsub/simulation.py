@@ -17,7 +17,7 @@ from pydantic import BaseModel
 
 from kvserver.proto.kv_pb2 import Event
 from recipes import Delivery
-from recipes.ctl.inventory.topics import lost_by_group, shards
+from recipes.ctl.inventory.backlogs.topics import lost_by_group, shards
 from recipes.errors import InUseError, RecipeError
 from recipes.primitives.keys import ASSIGNMENT, MEMBERS
 from recipes.pubsub.consumer_group.admin.seek import seek

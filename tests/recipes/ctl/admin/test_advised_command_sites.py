@@ -16,7 +16,7 @@ import pytest
 
 import recipes
 from recipes._runtime.kvctl_command import kvctl_command
-from recipes.ctl.tree import build
+from recipes.ctl.command_tree import build
 from tests.recipes.ctl.admin.test_advised_commands import SCENARIOS
 
 pytestmark = pytest.mark.slow

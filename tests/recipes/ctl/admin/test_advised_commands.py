@@ -23,10 +23,10 @@ from kvserver.errors import Code
 from recipes import Client, ConfigStore, Lock, Once, Queue, Registry, Resync, Service, Topic
 from recipes.config.reading.reload_problems import ReloadProblems
 from recipes.ctl.cli import main
-from recipes.ctl.inventory import growth
 from recipes.ctl.inventory.alerts.group_causes import group_cause
-from recipes.ctl.inventory.backlog import Retained
-from recipes.ctl.inventory.group_state import STALLED, GroupState
+from recipes.ctl.inventory.backlogs import growth
+from recipes.ctl.inventory.backlogs.backlog import Retained
+from recipes.ctl.inventory.backlogs.group_state import STALLED, GroupState
 from recipes.ctl.inventory.permissions import permissions
 from recipes.ctl.sidecar.crontab import Crontab
 from recipes.errors import ClientError, ConfigInvalidError

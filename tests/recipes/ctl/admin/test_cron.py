@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from recipes import Client, Cron, Fire, Job, Service
-from recipes.ctl.inventory.cron_jobs import runs
+from recipes.ctl.inventory.cron.cron_jobs import runs
 from recipes.ctl.operations.cron_trigger import NotTriggeredError, trigger
 from recipes.jobs.cron.schedule import is_manual, time_text
 from recipes.jobs.schedules.record import Definition, ScheduleRecord

@@ -11,8 +11,8 @@ import pytest
 
 from recipes import Client, ConfigStore, Lock, Queue, Service
 from recipes.ctl.cli import main
+from recipes.ctl.command_tree import build
 from recipes.ctl.core.commands import Command
-from recipes.ctl.tree import build
 from tests.recipes.ctl.admin.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.support.processes import refusing_port
 

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 import pytest_asyncio
 
-from recipes.ctl.inventory.cron_jobs import read_cron_jobs, runs
+from recipes.ctl.inventory.cron.cron_jobs import read_cron_jobs, runs
 from recipes.ctl.operations import cron_trigger
 from recipes.errors import UnavailableError
 from recipes.jobs.schedules.record import Definition, ScheduleRecord

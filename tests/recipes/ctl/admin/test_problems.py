@@ -15,9 +15,9 @@ from recipes import Client, ConfigStore, Message, Queue, Service, Topic
 from recipes._core import function_monitor
 from recipes._core.handlers import long_calls as _long_calls
 from recipes.ctl.cli import main
-from recipes.ctl.inventory import group_state, queue_state
 from recipes.ctl.inventory.alerts import cluster_alerts, monitor
-from recipes.ctl.inventory.live_catalog import LiveCatalog
+from recipes.ctl.inventory.backlogs import group_state, queue_state
+from recipes.ctl.inventory.live.live_catalog import LiveCatalog
 from recipes.ctl.inventory.problems import read_problems
 from recipes.errors import UnavailableError
 from recipes.pubsub.consumer_group.layout import read_layout
@@ -102,7 +102,7 @@ async def test_failing_task_is_listed_under_its_service_with_the_released_types(
 
 
 async def test_queue_with_a_waiting_retry_is_not_ok_on_a_terminal(kv, endpoint, namespace, monkeypatch):
-    monkeypatch.setattr("recipes.ctl.inventory.queues.WATCH_SECONDS", SECONDS_MAX)
+    monkeypatch.setattr("recipes.ctl.inventory.backlogs.queues.WATCH_SECONDS", SECONDS_MAX)
     queue = Queue(kv, "hooks")
     await queue.put_many(["fails", "succeeds"])
     async with queue.consumer(ttl=600) as jobs:
@@ -376,7 +376,7 @@ async def test_deleted_settings_are_a_note_while_a_process_reads_them(svc, kv, e
 
 @pytest.mark.parametrize("is_tree", [False, True], ids=["document", "tree"])
 async def test_console_follows_the_deletion_and_the_return_of_settings(kv, endpoint, namespace, is_tree, monkeypatch):
-    monkeypatch.setattr("recipes.ctl.inventory.live_catalog.REREAD_SECONDS", 0)
+    monkeypatch.setattr("recipes.ctl.inventory.live.live_catalog.REREAD_SECONDS", 0)
     await ConfigStore(kv, "limits", tree=is_tree).publish({"pool": 3})
     await kv.put("limits@readers/processes/digest/web1", "{}")
     key = "limits/pool" if is_tree else "limits"

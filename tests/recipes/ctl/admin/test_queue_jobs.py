@@ -10,7 +10,7 @@ import pytest
 
 from recipes import Client, Queue, Service, Topic
 from recipes.client.transport.channel import Channel
-from recipes.ctl.inventory.jobs import read_values
+from recipes.ctl.inventory.backlogs.jobs import read_values
 from recipes.jobs.queue.keys import LAST_FAILURES
 from recipes.jobs.queue.listing import read_page
 from recipes.jobs.queue.store import QueueStore

@@ -15,7 +15,7 @@ from recipes.ctl.inventory.alerts import monitor as monitors
 from recipes.ctl.inventory.alerts.cluster_alerts import LAG_ENTRIES, alerts
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.alerts.monitor import Monitor
-from recipes.ctl.inventory.stored_schedules import last_call
+from recipes.ctl.inventory.cron.stored_schedules import last_call
 from recipes.discovery.keys import requested_status_key
 from recipes.errors import UnavailableError
 from recipes.jobs.schedules.record import Definition, ScheduleRecord, parse_time

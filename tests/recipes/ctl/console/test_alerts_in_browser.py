@@ -17,11 +17,12 @@ from kvserver.proto.healing_pb2 import ReportResponse
 from recipes import Queue, Registry, Service, Topic
 from recipes.ctl.console.options import Options
 from recipes.ctl.console.server import Console
-from recipes.ctl.inventory import backlog, group_state, queue_state, space
+from recipes.ctl.inventory import space
 from recipes.ctl.inventory.alerts import cluster_alerts
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.alerts.member_metrics import BackupState, MemberMetrics
 from recipes.ctl.inventory.alerts.monitor import MemberAlarm, Monitor
+from recipes.ctl.inventory.backlogs import backlog, group_state, queue_state
 from recipes.ctl.inventory.problems import read_problems
 from recipes.ctl.inventory.space import SpaceReport
 from recipes.jobs.cron.active_runs import FAILED
@@ -123,7 +124,7 @@ async def test_application_alerts_are_in_both_lists_and_their_commands_work(
     monkeypatch,
 ):
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
-    monkeypatch.setattr("recipes.service.problem_record.WRITE_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("recipes.service.monitoring.problem_record.WRITE_INTERVAL_SECONDS", 0.05)
     monkeypatch.setattr(group_state, "STALLED_SECONDS", 0)
     monkeypatch.setattr(queue_state, "STALLED_SECONDS", 0)
     monkeypatch.setattr(queue_state, "BUSY_SECONDS", 0)

@@ -7,7 +7,7 @@ import pytest
 from recipes import Client, ConfigStore, Queue
 from recipes.ctl.console.versions import readable_revision
 from recipes.ctl.inventory.configurations import locate
-from recipes.ctl.inventory.names import is_unknown_queue
+from recipes.ctl.inventory.reading.names import is_unknown_queue
 from tests.recipes.conftest import not_through_proxy
 from tests.recipes.ctl.console.test_object_states import own_node
 from tests.support.interceptor import intercept

@@ -12,9 +12,10 @@ import pytest
 from recipes import Client, ClientError, Topic
 from recipes.ctl.console.options import Options
 from recipes.ctl.console.server import Console
-from recipes.ctl.inventory import backlog, growth, space
+from recipes.ctl.inventory import space
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
-from recipes.ctl.inventory.consumer_lag import Lag
+from recipes.ctl.inventory.backlogs import backlog, growth
+from recipes.ctl.inventory.backlogs.consumer_lag import Lag
 from recipes.ctl.inventory.space import NEVER_COMPACTED, SpaceReport, overdue_revision
 from tests.recipes.ctl.console.form_client import FormClient
 from tests.recipes.ctl.inventory.test_backlogs import fill

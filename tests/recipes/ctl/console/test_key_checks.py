@@ -8,10 +8,10 @@ import pytest
 from pydantic import BaseModel
 
 from recipes import ConfigInvalidError, ConfigStore, Flag
+from recipes.config.admin.command_store import CommandStore
 from recipes.config.json_schema.schema import DOCUMENT_FORMAT_MARK, LAYOUT_MARK
 from recipes.config.keys import schema_key
 from recipes.config.model.binding import Binding
-from recipes.config.tools.command_store import CommandStore
 from recipes.ctl.console.key_checks import KeyChecks
 from recipes.ctl.inventory.configurations import locate
 from recipes.ctl.inventory.secret_mask import SecretMask

@@ -302,7 +302,7 @@ async def test_topics_page_names_a_stuck_key_and_retries_it_now(kv: Client, ann:
 async def test_console_lists_per_worker_queues_under_their_worker_pool_and_not_on_the_queues_page(
     kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.ctl.inventory.queues.PAGE_KEYS", 2)
+    monkeypatch.setattr("recipes.ctl.inventory.backlogs.queues.PAGE_KEYS", 2)
     work = Work(kv, "thumbnails")
     await Queue(kv, "mail@eu").put("not an inbox")
     for worker in ("ada", "ada", "ada", "ada-2"):

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from recipes import Client, Put
-from recipes.ctl.inventory.tree import PAGE_ENTRIES, Entry, read_level, read_level_with
+from recipes.ctl.inventory.reading.folders import PAGE_ENTRIES, Entry, read_level, read_level_with
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 

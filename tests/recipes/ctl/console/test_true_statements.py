@@ -14,7 +14,7 @@ from recipes.ctl.console.options import Options
 from recipes.ctl.console.pages import configurations
 from recipes.ctl.console.server import Console
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
-from recipes.ctl.inventory.cron_jobs import read_cron_jobs
+from recipes.ctl.inventory.cron.cron_jobs import read_cron_jobs
 from tests.recipes.ctl.console.form_client import FormClient
 from tests.support.waiting import eventually
 

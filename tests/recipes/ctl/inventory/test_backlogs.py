@@ -11,12 +11,14 @@ import pytest
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes import Client, Lock, Put, Queue
-from recipes.ctl.inventory import backlog, consumer_lag, locks, scanning
-from recipes.ctl.inventory.backlog import Retained, count_retained, queue_backlog
-from recipes.ctl.inventory.consumer_lag import Lag, Shard, ShardRecord, read_lags
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.scanning import KeyScan, sample_roles
-from recipes.ctl.inventory.timeline import Timeline
+from recipes.ctl.inventory import locks
+from recipes.ctl.inventory.backlogs import backlog, consumer_lag
+from recipes.ctl.inventory.backlogs.backlog import Retained, count_retained, queue_backlog
+from recipes.ctl.inventory.backlogs.consumer_lag import Lag, Shard, ShardRecord, read_lags
+from recipes.ctl.inventory.live.timeline import Timeline
+from recipes.ctl.inventory.reading import scanning
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
+from recipes.ctl.inventory.reading.scanning import KeyScan, sample_roles
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
@@ -33,7 +35,7 @@ def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scanning, "FIRST_PAGE_KEYS", PAGE)
     monkeypatch.setattr(scanning, "PAGE_KEYS", 2 * PAGE)
     monkeypatch.setattr(consumer_lag, "PAGE_KEYS", 2 * PAGE)
-    monkeypatch.setattr("recipes.ctl.inventory.live_catalog.RECOUNT_FACTOR", 0)
+    monkeypatch.setattr("recipes.ctl.inventory.live.live_catalog.RECOUNT_FACTOR", 0)
     monkeypatch.setattr(backlog, "RETAINED_KEYS_MIN", PAGE)
 
 

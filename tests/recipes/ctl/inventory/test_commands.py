@@ -12,7 +12,7 @@ import pytest
 
 from kvserver.system.processes import child_options, terminate
 from recipes.ctl.cli import main
-from recipes.ctl.tree import build
+from recipes.ctl.command_tree import build
 from recipes.sync import Client, Election, Lock, Queue, Registry
 from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess, refusing_port

@@ -9,7 +9,7 @@ import pytest
 
 from recipes import ClientError, Cron
 from recipes._core.handlers.host import Host
-from recipes.ctl.inventory.cron_jobs import read_cron_jobs
+from recipes.ctl.inventory.cron.cron_jobs import read_cron_jobs
 from recipes.ctl.inventory.permissions import permissions
 from recipes.ctl.operations.cron_trigger import trigger
 from recipes.jobs.cron.worker_list import WorkerList

@@ -8,9 +8,9 @@ import pytest
 
 from kvserver.proto.kv_pb2 import KeyValue
 from recipes.ctl.inventory.catalog import Catalog
-from recipes.ctl.inventory.cron_state import ALERT_SECONDS, job_state
-from recipes.ctl.inventory.key_classifier import RecipeKind, role_of
-from recipes.ctl.inventory.statistics import job_alerts, longest_gap
+from recipes.ctl.inventory.cron.cron_state import ALERT_SECONDS, job_state
+from recipes.ctl.inventory.live.statistics import job_alerts, longest_gap
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind, role_of
 
 pytestmark = pytest.mark.slow
 

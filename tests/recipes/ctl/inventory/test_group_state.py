@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from recipes.ctl.inventory import group_state as module
-from recipes.ctl.inventory.consumer_lag import Lag
-from recipes.ctl.inventory.group_state import ShardBacklog, group_state
+from recipes.ctl.inventory.backlogs import group_state as module
+from recipes.ctl.inventory.backlogs.consumer_lag import Lag
+from recipes.ctl.inventory.backlogs.group_state import ShardBacklog, group_state
 from recipes.sync import Client, Topic
 from tests.recipes.ctl.inventory.test_commands import kvctl
 from tests.support.waiting import until

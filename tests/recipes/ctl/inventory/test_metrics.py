@@ -14,10 +14,10 @@ from pydantic import BaseModel
 
 from recipes import Client, ConfigStore, Cron, HotConfig, Lock, Queue, Registry, RWLock, Semaphore, Topic, Work
 from recipes.ctl.inventory.alerts.recipe_alerts import recipe_alerts
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.live_catalog import LiveCatalog
-from recipes.ctl.inventory.metrics import RecipeCollector
-from recipes.ctl.inventory.topics import read_groups
+from recipes.ctl.inventory.backlogs.topics import read_groups
+from recipes.ctl.inventory.live.live_catalog import LiveCatalog
+from recipes.ctl.inventory.live.metrics import RecipeCollector
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.pubsub.consumer_group.admin.steering import pause_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode

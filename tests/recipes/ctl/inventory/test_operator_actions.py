@@ -16,13 +16,13 @@ from kvserver.errors import NoSpaceError, PermissionDeniedError
 from recipes import Client, Queue, Topic
 from recipes.client.txn import Delete, Put
 from recipes.ctl.cli import main
-from recipes.ctl.inventory import queues
 from recipes.ctl.inventory.alerts.recipe_alerts import recipe_alerts
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.live_catalog import LiveCatalog
-from recipes.ctl.inventory.metrics import RecipeCollector
-from recipes.ctl.inventory.queue_activity import read_states
-from recipes.ctl.inventory.queue_retries import Retries
+from recipes.ctl.inventory.backlogs import queues
+from recipes.ctl.inventory.backlogs.queue_retries import Retries
+from recipes.ctl.inventory.live.live_catalog import LiveCatalog
+from recipes.ctl.inventory.live.metrics import RecipeCollector
+from recipes.ctl.inventory.live.queue_activity import read_states
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.operations import jobs as actions
 from recipes.errors import ClientError
 from recipes.jobs.queue.keys import LAST_FAILURES

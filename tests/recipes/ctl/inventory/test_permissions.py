@@ -34,8 +34,8 @@ from recipes._core.leases.session_source import ExclusiveSessionSource
 from recipes.client.auth import Permission
 from recipes.ctl.cli import main as kvctl
 from recipes.ctl.inventory import permissions
+from recipes.ctl.inventory.backlogs.topics import lost_by_group
 from recipes.ctl.inventory.service_grants import grants_for
-from recipes.ctl.inventory.topics import lost_by_group
 from recipes.errors import ClientError, ConfigInvalidError
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.recipe_use import RecipeUse

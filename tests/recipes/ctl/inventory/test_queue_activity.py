@@ -11,10 +11,10 @@ import pytest
 
 from recipes import Client, Queue, QueueStats, Service
 from recipes.client.txn import Put
-from recipes.ctl.inventory import queue_retries, queue_state, queues
 from recipes.ctl.inventory.alerts.queue_causes import retrying
 from recipes.ctl.inventory.alerts.recipe_alerts import recipe_alerts
-from recipes.ctl.inventory.queue_activity import read_states, states_in
+from recipes.ctl.inventory.backlogs import queue_retries, queue_state, queues
+from recipes.ctl.inventory.live.queue_activity import read_states, states_in
 from tests.recipes.ctl.admin.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.recipes.ctl.inventory.test_metrics import HOUR, Exported, exported, exporting  # noqa: F401
 from tests.support.waiting import SECONDS_MAX, eventually

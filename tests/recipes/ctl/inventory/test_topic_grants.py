@@ -11,8 +11,8 @@ import pytest
 
 from recipes import Client, ClientError, ConfigInvalidError, HotConfig, Service, Topic, TopicFullError
 from recipes._core.store_quota import store_space
+from recipes.ctl.inventory.backlogs.topics import lost_by_group
 from recipes.ctl.inventory.service_grants import grants_for
-from recipes.ctl.inventory.topics import lost_by_group
 from recipes.pubsub.consumer_group import shard
 from recipes.pubsub.consumer_group.losses.expired_messages import fold_expired
 from recipes.pubsub.keys import CONSUMER_GROUPS, TopicKeys

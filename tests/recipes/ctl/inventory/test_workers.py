@@ -9,8 +9,8 @@ import pytest
 
 from recipes import Client, Service
 from recipes.ctl.cli import main
-from recipes.ctl.inventory.key_classifier import RecipeKind
-from recipes.ctl.inventory.live_catalog import LiveCatalog
+from recipes.ctl.inventory.live.live_catalog import LiveCatalog
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.inventory.workers import HandlerInfo, read_workers, workers_in
 from tests.support.waiting import eventually
 

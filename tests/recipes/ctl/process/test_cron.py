@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client
-from recipes.ctl.inventory.cron_jobs import CronRun, runs
+from recipes.ctl.inventory.cron.cron_jobs import CronRun, runs
 from recipes.jobs.cron.keys import declarations_prefix
 from tests.recipes.ctl.process.launching import (
     PATIENCE,

@@ -13,7 +13,7 @@ import pytest
 from recipes import Service, sync
 from recipes.ctl.cli import main
 from recipes.ctl.core.exit_codes import EXIT_BAD_ARGS, EXIT_ERROR
-from recipes.service.probe_port import ProbePortError
+from recipes.service.monitoring.probe_port import ProbePortError
 from tests.support.processes import refusing_port
 
 pytestmark = pytest.mark.slow

@@ -1,0 +1,4 @@
+"""Cron jobs and stored schedules: their recent runs, their next runs and their workers.
+
+Start with ``cron_jobs.py``.
+"""

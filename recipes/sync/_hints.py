@@ -1,8 +1,0 @@
-"""The blocking counterpart of :mod:`recipes.service.hints`."""
-
-from recipes.discovery.load_balancing import Strategy
-from recipes.discovery.outlier_ejection import Ejection
-from recipes.sync.config.hot_config import HotConfig
-from recipes.sync.discovery.discovery import Discovery
-
-__all__ = ["Discovery", "Ejection", "HotConfig", "Strategy"]
