@@ -33,8 +33,7 @@ var Scorer = {
     const query = new URLSearchParams(location.search).get("q").trim().replace(/\(\)$/, "");
     const index = Search._index;
     const file = index.docnames.indexOf(page);
-    // The page on alerts is also the guide to monitoring, so it ranks as a guide.
-    const isReference = page.startsWith("reference/") && page !== "reference/alerts";
+    const isReference = page.startsWith("reference/");
     const isApiEntry = /^#(module-)?(recipes|kvserver)\./.test(anchor);
 
     // The entries of _ext/search_terms.py count only as the whole query. Sphinx gives them the title of their page.
@@ -47,7 +46,7 @@ var Scorer = {
     }
 
     // One table has all environment variables, which every tutorial mentions.
-    if (page === "how-to/environments" && /^(KVCTL|ETCDCTL)_/i.test(query)) return 1000;
+    if (page === "kvctl" && /^(KVCTL|ETCDCTL)_/i.test(query)) return 1000;
 
     // A name as the code spells it, such as Lock.acquire or HotConfig, leads to its entry.
     if ((isReference || isApiEntry) && anchor && /[._]|[a-z][A-Z]/.test(query)) {

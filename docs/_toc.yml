@@ -35,9 +35,6 @@ subtrees:
             title: "Tutorial: use a database"
           - file: how-to/structure-a-project
             title: Project layout
-            entries:
-              - file: how-to/environments
-                title: Environments and variables
           - file: how-to/use-with-web-frameworks
             title: Web frameworks
             entries:
@@ -75,26 +72,21 @@ subtrees:
           titlesonly: true
         entries:
           - file: troubleshooting
-            entries:
-              - file: how-to/on-call
+            title: Troubleshooting
           - file: console
           - file: how-to/deploy-your-application
             title: Deploy your application
             entries:
-              - file: how-to/shut-down-and-deploy
               - file: how-to/change-a-running-system
-              - file: how-to/plan-a-deploy
               - file: how-to/release-a-canary
                 title: Release a canary
           - file: how-to/trace-and-monitor-services
-            title: Traces, metrics and logs
+            title: Monitoring
           - file: how-to/run-without-a-server
             title: Run on one machine
-          - file: how-to/run-on-kubernetes
-          - file: how-to/static-clusters
           - file: sizing
           - file: how-to/secure-a-cluster
-          - file: reference/alerts
+            title: TLS and authentication
           - file: how-to/back-up-and-restore
             title: Back up and restore
           - file: how-to/cluster-membership

@@ -1,4 +1,4 @@
-# Three members of kvserver on Kubernetes; docs/how-to/run-on-kubernetes.md explains it.
+# Three members of kvserver on Kubernetes; docs/how-to/deploy-a-cluster.md explains it.
 #
 #     kvserver token create --new | kubectl create secret generic kvserver-token --from-file=join.token=/dev/stdin
 #     kubectl apply --filename examples/deploy/kubernetes.yaml

@@ -1,4 +1,4 @@
-# What each alert means, and what to do, is in docs/reference/alerts.md.
+# To learn what to do about an alert, search docs/troubleshooting.md for its name.
 groups:
   - name: kvserver
     rules:

@@ -14,7 +14,8 @@ VARIABLE = re.compile(r"\bKVCTL_[A-Z_]*[A-Z]\b")
 
 def documented() -> dict[str, list[str]]:
     """Return each variable in the page's tables, with the other cells of its row."""
-    rows = re.findall(r"(?m)^\|(.*)\|$", (ROOT / "docs/how-to/environments.md").read_text())
+    _, text = (ROOT / "docs/kvctl.md").read_text().split("\n## Environment variables\n")
+    rows = re.findall(r"(?m)^\|(.*)\|$", text)
     cells = [[cell.strip() for cell in row.split("|")] for row in rows]
     return {variable: rest for names, *rest in cells for variable in VARIABLE.findall(names)}
 

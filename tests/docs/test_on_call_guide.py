@@ -1,4 +1,4 @@
-"""The on-call guide's commands for a stuck lock and a missing leader do what it says."""
+"""The runbook's commands for a stuck lock and a missing leader do what it says."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def only_row(table: str) -> dict[str, str]:
 
 
 def test_listed_token_breaks_the_lock(node: EmbeddedNode) -> None:
-    [inspect] = blocks("on-call#a-lock-is-stuck")
-    [release] = blocks("on-call#break-a-lock")
+    [inspect] = blocks("troubleshooting#a-lock-is-stuck")
+    [release] = blocks("troubleshooting#break-a-lock")
     with Client(node.endpoint, timeout=SECONDS_MAX) as kv, Lock(kv, "locks/nightly", ttl=600, on_lost="event") as held:
         holder = only_row(run(inspect, node)[-1])
         assert holder["STATE"] == "holds"
@@ -53,7 +53,7 @@ def test_listed_token_breaks_the_lock(node: EmbeddedNode) -> None:
 
 
 def test_leader_whose_function_has_returned_is_still_listed(node: EmbeddedNode) -> None:
-    [inspect] = blocks("on-call#a-service-has-no-leader")
+    [inspect] = blocks("troubleshooting#a-service-has-no-leader")
     svc = Service("orders", endpoints=node.endpoint, ttl=600)
     elected = threading.Event()
 

@@ -122,7 +122,7 @@ def test_generated_systemd_unit_starts_the_same_executable_that_generated_it(tmp
 
 
 def test_documented_environment_files_bootstrap_one_cluster() -> None:
-    page = (ROOT / "docs/how-to/static-clusters.md").read_text()
+    page = (ROOT / "docs/how-to/secure-a-cluster.md").read_text()
     [environment] = re.findall(r"<<END\n(.*?)END", page, re.DOTALL)
     members = []
     for number in (1, 2, 3):

@@ -1,6 +1,6 @@
 """The matrix of application servers: SIGTERM or a reload during a task, and a lifespan that never runs.
 
-docs/how-to/shut-down-and-deploy.md reports these results.
+docs/how-to/deploy-your-application.md reports these results.
 
 They were measured with uvicorn 0.58, gunicorn 27.0, hypercorn 0.18, granian 2.8, daphne 4.2, Tornado 6.6, waitress 3.0,
 Flask 3.1 and Django 5.2.

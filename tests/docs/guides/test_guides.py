@@ -27,7 +27,7 @@ NOT_RUN = {
     # Tests in tests/docs/walkthroughs run the next five guides.
     "push-to-browsers",
     "publish-settings-from-git",
-    "environments#use-a-namespace",
+    "deploy-your-application#use-a-namespace",
     "fastapi-with-a-database",
     "use-with-tornado",
     "channels-and-socketio#permissions-and-privacy",  # The tests in tests/recipes/fanout use these grants.
@@ -40,7 +40,7 @@ NOT_RUN = {
     "deploy-your-application#build-the-image",
     "deploy-your-application#run-the-application-with-docker-compose",
     "deploy-your-application#run-the-application-on-kubernetes",
-    "run-on-kubernetes",  # This guide pushes the image to a registry.
+    "deploy-a-cluster#run-on-kubernetes",  # This section pushes the image to a registry.
     # This section leaves three servers running on fixed ports.
     "deploy-a-cluster#rehearse-on-one-machine",
     # These sections need an application of the reader's own. The tests of kvctl cover the same commands.
@@ -48,26 +48,36 @@ NOT_RUN = {
     "publish-settings-from-git#detect-drift-in-one-document",
     "change-a-running-system#database-migrations",
     "call-customers-in-order#find-and-retry-a-stuck-customer",
+    # These sections need a broken application, so tests/recipes/ctl runs their commands with real workers.
+    "troubleshooting#no-handler-runs",
+    "troubleshooting#why-is-this-queue-not-moving",
+    "troubleshooting#find-or-cancel-a-job",
+    "troubleshooting#why-did-it-fail",
+    "troubleshooting#a-scheduled-job-does-not-run",
+    "troubleshooting#take-an-instance-out-of-rotation",
+    "troubleshooting#who-changed-this-setting",
+    # tests/docs/test_on_call_guide.py runs these sections.
+    "troubleshooting#a-lock-is-stuck",
+    "troubleshooting#break-a-lock",
+    "troubleshooting#a-service-has-no-leader",
 }
 
 
 def test_every_how_to_section_with_shell_commands_is_run_by_a_test_or_explicitly_exempt() -> None:
-    guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting.md", DOCS / "reference/alerts.md"]
+    guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting.md"]
     # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py or tests/docs/walkthroughs.
     names = [name for page in guides for name in sections(page)]
     printed = {name for name in names if any(not code.startswith(("$ ", "# Terminal")) for code in blocks(name))}
-    # The commands of the on-call guide need a broken application, so tests/recipes/ctl runs them with real workers.
-    printed -= sections(DOCS / "how-to" / "on-call.md").keys()
     files = [*Path(__file__).parent.glob("*.py"), *DOCS.parent.glob("tests/compatibility/foreign/*/steps.py")]
     source = "".join(file.read_text() for file in files)
     assert printed - set(re.findall(r'follow\("(.*?)"', source)) == {INSTALL, *NOT_RUN}
 
 
 def secure_cluster(reader: Reader) -> None:
-    reader.follow("static-clusters#configure-systemd")
-    reader.follow("static-clusters#issue-the-certificates")
-    reader.follow("static-clusters#start-with-tls")
-    assert reader.follow("static-clusters#connect-with-tls").count("is healthy") == 3
+    reader.follow("secure-a-cluster#set-up-a-static-cluster")
+    reader.follow("secure-a-cluster#issue-the-certificates")
+    reader.follow("secure-a-cluster#start-with-tls")
+    assert reader.follow("secure-a-cluster#connect-to-a-static-cluster").count("is healthy") == 3
     # The tests of backups expect this key.
     reader.desk.run("ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl put greeting hello")
 
@@ -92,7 +102,7 @@ def test_documented_tls_backup_certificate_revocation_and_restore_steps_work_in_
     as_the_unit = "nsenter --mount --target $(systemctl show --property MainPID --value kvserver)"
     assert "Read-only file system" in reader.site["node1"].attempt(f"{as_the_unit} touch /mnt/other").stdout
 
-    assert "etcd_server_has_leader 1" in reader.follow("alerts#scrape-metrics-over-tls")
+    assert "etcd_server_has_leader 1" in reader.follow("trace-and-monitor-services#scrape-metrics-over-tls")
     job, *_ = yaml.safe_load(reader.desk.run("cat monitoring/prometheus.yaml"))["scrape_configs"]
     curl = "curl -fsS --cacert {ca_file} --cert {cert_file} --key {key_file}".format(**job["tls_config"])
     for target in job["static_configs"][0]["targets"]:
@@ -100,19 +110,19 @@ def test_documented_tls_backup_certificate_revocation_and_restore_steps_work_in_
 
     shown = "python3 -c " + shlex.quote("import ssl; print(ssl.get_server_certificate(('10.0.0.1', 2379)))")
     before = reader.desk.run(shown)
-    reader.follow("static-clusters#renew-certificates")
+    reader.follow("secure-a-cluster#renew-them-in-a-static-cluster")
     assert reader.desk.run(shown) != before
 
     write = f"{as_client('shop')} kvctl put greeting spoiled"
     reader.desk.run(write)
-    reader.follow("static-clusters#revoke-certificates")
+    reader.follow("secure-a-cluster#revoke-them-in-a-static-cluster")
     for name in reader.members:
         machine = reader.site[name]
         assert reader.desk.attempt(f"ETCDCTL_ENDPOINTS={machine.address}:2379 {write} --command-timeout=1s").returncode
         machine.until("journalctl -u kvserver | grep 'was revoked'")
     reader.desk.run(f"kvserver cert client certs shop; {write}")
 
-    reader.follow("static-clusters#restore-a-backup")
+    reader.follow("back-up-and-restore#restore-a-static-cluster")
     check_greeting(reader)
 
 
@@ -228,7 +238,7 @@ def test_documented_systemd_unit_cleanly_stops_an_application_and_its_embedded_s
 @long
 def test_documented_steps_convert_a_statically_configured_cluster_to_join_tokens(reader: Reader) -> None:
     secure_cluster(reader)
-    reader.follow("static-clusters#switch-to-join-tokens")
+    reader.follow("secure-a-cluster#switch-to-join-tokens")
     node2, node4 = reader.site["node2"], reader.site["node4"]
     reader.site["node1"].run("scp join.token 10.0.0.2:/root/; scp join.token 10.0.0.4:/root/")
     setup = blocks("deploy-a-cluster#deploy-with-systemd")[1]
@@ -253,14 +263,14 @@ def test_documented_steps_grow_a_single_server_into_a_three_member_cluster(reade
 
 @long
 def test_documented_steps_enable_tls_on_a_plaintext_cluster_and_upgrade_it_without_data_loss(reader: Reader) -> None:
-    reader.follow("static-clusters#configure-systemd")
-    reader.follow("static-clusters#start-without-tls")
+    reader.follow("secure-a-cluster#set-up-a-static-cluster")
+    reader.follow("secure-a-cluster#start-without-tls")
     reader.desk.run("kvctl put greeting hello")
     reader.follow("back-up-and-restore#take-a-backup")
-    reader.follow("static-clusters#issue-the-certificates")
-    reader.follow("static-clusters#enable-tls-on-a-running-cluster")
+    reader.follow("secure-a-cluster#issue-the-certificates")
+    reader.follow("secure-a-cluster#enable-tls-on-a-running-cluster")
     assert reader.desk.attempt("kvctl get greeting --command-timeout=1s").returncode
-    reader.follow("static-clusters#connect-with-tls")
+    reader.follow("secure-a-cluster#connect-to-a-static-cluster")
     assert "http:" not in reader.desk.run("kvctl member list")
     reader.type("# on every member\necho 'NEW = True' >> /path/to/checkout/kvserver/version.py")
     reader.follow("upgrade-a-cluster#upgrade-each-member")
@@ -280,9 +290,9 @@ def test_documented_steps_replace_add_and_readdress_cluster_members_without_data
         reader.type("# on node4\n" + block.partition("\n")[2])
 
     on_node4(blocks(INSTALL)[1])
-    on_node4(blocks("static-clusters#configure-systemd")[0])
+    on_node4(blocks("secure-a-cluster#set-up-a-static-cluster")[0])
     reader.desk.run("kvserver cert member certs node4 10.0.0.4; scp certs/members/node4/* 10.0.0.4:/etc/kvserver/")
-    on_node4(blocks("static-clusters#issue-the-certificates")[1])
+    on_node4(blocks("secure-a-cluster#issue-the-certificates")[1])
     reader.follow("cluster-membership#add-a-learner")
     on_node4(blocks("cluster-membership#replace-a-member")[-1])
     reader.follow("cluster-membership#promote-the-learner")
@@ -306,15 +316,15 @@ def test_documented_steps_recover_a_cluster_from_its_last_surviving_member(reade
     if forced:
         reader.follow("back-up-and-restore#force-a-single-member-cluster")
     reader.follow("back-up-and-restore#take-a-backup")
-    reader.follow("static-clusters#restore-a-backup")
+    reader.follow("back-up-and-restore#restore-a-static-cluster")
     check_greeting(reader)
 
 
 @long
 def test_documented_steps_migrate_data_to_etcd_and_back(reader: Reader) -> None:
     desk = reader.desk
-    reader.follow("static-clusters#configure-systemd")
-    reader.follow("static-clusters#start-without-tls")
+    reader.follow("secure-a-cluster#set-up-a-static-cluster")
+    reader.follow("secure-a-cluster#start-without-tls")
     desk.run("kvctl put greeting hello")
     check_greeting(reader)
     reader.follow("migrate-to-or-from-etcd#to-etcd")

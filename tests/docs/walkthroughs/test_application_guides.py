@@ -28,7 +28,7 @@ def test_guide_to_project_layout(tmp_path: Path) -> None:
 
 
 def test_guide_to_environments(tmp_path: Path) -> None:
-    follow("how-to/environments.md", tmp_path)
+    follow("how-to/deploy-your-application.md", tmp_path)
 
 
 def test_guide_to_fastapi_with_a_database(tmp_path: Path) -> None:

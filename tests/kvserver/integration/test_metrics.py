@@ -100,7 +100,7 @@ def test_shipped_alerts_and_dashboards_query_only_existing_metrics(labels: dict[
 
 
 def test_the_documentation_explains_every_alert() -> None:
-    page = (ROOT / "docs/reference/alerts.md").read_text()
+    page = (ROOT / "docs/troubleshooting.md").read_text()
     named = set(re.findall(r"`((?:Kvserver|Recipes)\w+)`", page))
     assert named == {alert["alert"] for alert in alerts()}
     assert f"{len(alerts())} alerts" in page

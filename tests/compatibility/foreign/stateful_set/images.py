@@ -29,7 +29,7 @@ def build(folder: Path, archive: Path) -> None:
     """Write an archive of all images, using a Docker engine in a new folder."""
     folder.mkdir()
     with docker_engine(folder) as host:
-        host.run(f"cd checkout; {_build_command('run-on-kubernetes')} --tag {IMAGE}")
+        host.run(f"cd checkout; {_build_command('deploy-a-cluster#run-on-kubernetes')} --tag {IMAGE}")
         [build_wheel] = blocks("deploy-your-application#build-the-image")
         host.run(f"cd {PROJECT}; {build_wheel.replace('/path/to/checkout', '../..')}")
         build_shop = _build_command("deploy-your-application#run-the-application-on-kubernetes")

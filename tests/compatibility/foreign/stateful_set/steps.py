@@ -62,7 +62,7 @@ class StatefulSetTrial:
         (folder / "examples/deploy").mkdir(parents=True)
         # Lower the CPU requests, so that five pods fit on a machine with two cores.
         (folder / "examples/deploy/kubernetes.yaml").write_text(MANIFEST.replace("cpu: 500m", "cpu: 100m"))
-        self.follow("run-on-kubernetes#deploy-the-statefulset")
+        self.follow("deploy-a-cluster#deploy-the-statefulset")
         writer = {
             "name": "writer",
             "image": IMAGE,
@@ -83,20 +83,20 @@ class StatefulSetTrial:
     def _replace_volumes(self) -> str:
         before = self._voters()
         for pod in (2, 1, 0):
-            self.follow("run-on-kubernetes#replace-a-volume", pod)
+            self.follow("cluster-membership#replace-a-volume", pod)
             assert self._voters()[f"kvserver-{pod}"] != before[f"kvserver-{pod}"], "ready before it votes"
         self._node.run("kubectl exec kvserver-0 -- kvserver cert client signed-with-inherited-keys")
         return self._settled(3)
 
     def _scale_up(self) -> str:
-        self.follow("run-on-kubernetes#scale-up")
+        self.follow("cluster-membership#scale-up")
         return self._settled(5)
 
     def _scale_down(self) -> str:
         endpoints = ",".join(f"https://kvserver-{number}.kvserver-members:2379" for number in range(5))
         last = self._voters()["kvserver-4"]
         self._node.run(f"kubectl exec kvserver-0 -- env ETCDCTL_ENDPOINTS={endpoints} kvctl move-leader {last}")
-        self.follow("run-on-kubernetes#scale-down")
+        self.follow("cluster-membership#scale-down")
         return self._settled(3)
 
     def _delete_pods(self) -> str:
@@ -109,8 +109,8 @@ class StatefulSetTrial:
         for _ in attempts("the advice"):
             if "the majority is lost" in self._node.attempt(f"{KVCTL} member list").stderr:
                 break
-        self.follow("run-on-kubernetes#take-a-backup")
-        self.follow("run-on-kubernetes#restore-a-backup")
+        self.follow("back-up-and-restore#take-a-backup-on-kubernetes")
+        self.follow("back-up-and-restore#restore-a-backup-on-kubernetes")
         return self._settled(3)
 
     def _voters(self) -> dict[str, str]:
