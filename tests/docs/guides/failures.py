@@ -74,7 +74,7 @@ def expired_certificate(reader: Reader) -> None:
     file.write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
     screen = on_terminal(reader, "ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl get greeting --command-timeout=2s")
     look_up(screen, "certificate has expired", "certificate-expired")
-    reader.follow("secure-a-cluster#renew-them-in-a-static-cluster")
+    reader.follow("secure-a-cluster#renew-certificates-in-a-static-cluster")
 
 
 def unreachable_member(reader: Reader) -> None:
@@ -116,7 +116,7 @@ def two_members_with_one_name(reader: Reader) -> None:
 
 
 def revoked_client(reader: Reader) -> None:
-    reader.follow("secure-a-cluster#revoke-them-in-a-static-cluster")
+    reader.follow("secure-a-cluster#revoke-certificates-in-a-static-cluster")
     command = f"ETCDCTL_ENDPOINTS=10.0.0.1:2379 {as_client('shop')} kvctl put a b --command-timeout=2s"
     look_up(on_terminal(reader, command), "closed after the TLS handshake", "certificate-revoked")
     look_up_log(reader, "node1", "certificate that was revoked", "certificate-revoked")

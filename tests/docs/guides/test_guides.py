@@ -110,12 +110,12 @@ def test_documented_tls_backup_certificate_revocation_and_restore_steps_work_in_
 
     shown = "python3 -c " + shlex.quote("import ssl; print(ssl.get_server_certificate(('10.0.0.1', 2379)))")
     before = reader.desk.run(shown)
-    reader.follow("secure-a-cluster#renew-them-in-a-static-cluster")
+    reader.follow("secure-a-cluster#renew-certificates-in-a-static-cluster")
     assert reader.desk.run(shown) != before
 
     write = f"{as_client('shop')} kvctl put greeting spoiled"
     reader.desk.run(write)
-    reader.follow("secure-a-cluster#revoke-them-in-a-static-cluster")
+    reader.follow("secure-a-cluster#revoke-certificates-in-a-static-cluster")
     for name in reader.members:
         machine = reader.site[name]
         assert reader.desk.attempt(f"ETCDCTL_ENDPOINTS={machine.address}:2379 {write} --command-timeout=1s").returncode
