@@ -29,8 +29,6 @@ subtrees:
         entries:
           - file: which-api
             title: Which API?
-          - file: tutorials/background-tasks
-            title: "Tutorial: background tasks"
           - file: tutorials/use-a-database
             title: "Tutorial: use a database"
           - file: how-to/structure-a-project
@@ -55,6 +53,7 @@ subtrees:
             title: Webhooks in order
           - file: how-to/publish-settings-from-git
             title: Settings from git
+          - file: how-to/per-tenant-settings
           - file: how-to/background-tasks
             title: Tasks and cron jobs
             entries:

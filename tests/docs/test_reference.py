@@ -1,4 +1,4 @@
-"""The API reference recommends a few names, and gives every method of ``Service`` one entry."""
+"""The API reference recommends a few names, shows signatures, and gives every method of ``Service`` one entry."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 import recipes
 import recipes.sync
-from tests.tools.pages import REFERENCE, documented
+from tests.tools.pages import REFERENCE, SIGNATURES, documented, with_code
 
 MAIN_NAMES = re.compile(r"^## The names that most programs need$.*?(?=^#)", re.MULTILINE | re.DOTALL)
 LINKED_NAME = re.compile(r"\[`(\w+)`\]\(")
@@ -34,3 +34,15 @@ def test_every_service_method_has_exactly_one_entry(name: str) -> None:
         if owner == name or pkgutil.resolve_name(member) is getattr(service, method):
             entries.append(method)
     assert sorted(entries) == [method for method in dir(service) if not method.startswith("_")]
+
+
+def test_stale_signatures_are_replaced_with_those_of_the_code() -> None:
+    marker = "<!-- signatures Delivery.nack Delivery.ack integrations.sqlalchemy.Inbox.claim -->\n"
+    current = 'Delivery.nack(error="", *, delay=None)\nDelivery.ack()\n\nInbox.claim(session, item)\n'
+    assert with_code(f"{marker}```py\nDelivery.nack(reason)\n```") == f"{marker}```py\n{current}```"
+
+
+@pytest.mark.parametrize("page", ["pubsub", "outbox", "service", "locks", "config", "discovery", "jobs"])
+def test_page_shows_its_main_signatures_in_its_first_two_sections(page: str) -> None:
+    sections = (REFERENCE / f"{page}.md").read_text().split("\n## ")[1:3]
+    assert any(map(SIGNATURES.search, sections))

@@ -3,20 +3,22 @@
 After a change of such a file ``make pages`` brings the pages up to date; tests say when that was forgotten. Pages hold
 the code itself, not a directive, so that a git host shows it too.
 
-A marker is an HTML comment with ``generated NAME``, with a constant's name as in ``docs/reference/limits.md``, or with
-a file's name. ``make pages`` rewrites what follows it.
+A marker is an HTML comment with ``generated NAME``, with ``signatures`` and the names of some calls, with a constant's
+name as in ``docs/reference/limits.md``, or with a file's name. ``make pages`` rewrites what follows it.
 """
 
 from __future__ import annotations
 
 import ast
 import hashlib
+import inspect
 import io
 import os
 import pkgutil
 import re
 import subprocess
 import sys
+import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
@@ -37,6 +39,9 @@ TAKEN = re.compile(r"^(<!-- (\S+/\S+) -->\n+```\w*\n)(.*?)(^```$)", re.MULTILINE
 """A block of code below the name of the file that it comes from; see :func:`source_of`."""
 GENERATED = re.compile(r"^(<!-- generated (\w+) -->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
 """Generated text: the ``index`` of classes, or that of ``messages``."""
+SIGNATURES = re.compile(r"^(<!-- signatures ([\w. ]+) -->\n```py\n).*?(^```$)", re.MULTILINE | re.DOTALL)
+"""A block of signatures below the dotted names of their functions and classes, which are relative to ``recipes``."""
+SIGNATURE_COLUMNS = 88
 AUTODOC = re.compile(r"^\.\. auto(?:class|exception|function|method|property):: ([\w.]+)", re.MULTILINE)
 CONSTANT = re.compile(r"(<!--=([\w.]+)-->).*?(<!---->)")
 """A number in the text, after the dotted name of the constant that it comes from."""
@@ -113,10 +118,30 @@ def source_of(reference: str) -> str:
     return "\n\n".join(definitions[name] for name in names.split(","))
 
 
+def signature(name: str) -> str:
+    """Return the parameters and defaults of a function or a class in ``recipes``. The built site adds their types."""
+    declared = inspect.signature(pkgutil.resolve_name(f"recipes.{name}"))
+    parameters = [
+        parameter.replace(annotation=parameter.empty)
+        for parameter in declared.parameters.values()
+        if parameter.name != "self"
+    ]
+    text = str(inspect.Signature(parameters)).replace("'", '"').replace("datetime.", "")
+    name_without_module = re.sub(r"^([a-z_]+\.)+", "", name)
+    return textwrap.fill(name_without_module + text, SIGNATURE_COLUMNS, subsequent_indent="    ") + "\n"
+
+
+def signatures(names: list[str]) -> str:
+    """Return the signatures of some calls, with an empty line between those of different classes."""
+    by_class = groupby(names, lambda name: re.sub(r"\.[a-z_]+$", "", name))
+    return "\n".join("".join(map(signature, group)) for _, group in by_class)
+
+
 def with_code(text: str) -> str:
-    """Return a page's text with the present code of the files that it names, and the present indexes."""
+    """Return a page's text with the present code of the files that it names, signatures and indexes."""
     text = CONSTANT.sub(lambda match: match[1] + amount(match[2]) + match[3], text)
     text = TAKEN.sub(lambda match: match[1] + source_of(match[2]) + match[4], text)
+    text = SIGNATURES.sub(lambda match: match[1] + signatures(match[2].split()) + match[3], text)
     return GENERATED.sub(_generate, text)
 
 

@@ -31,9 +31,10 @@ NOT_RUN = {
     "fastapi-with-a-database",
     "use-with-tornado",
     "channels-and-socketio#permissions-and-privacy",  # The tests in tests/recipes/fanout use these grants.
+    "background-tasks",  # A test in tests/docs/walkthroughs runs this guide.
     # tests/docs/test_short_answers.py runs the next two sections.
     "short-answers#change-the-log-level-in-all-processes",
-    "short-answers#per-tenant-settings",
+    "per-tenant-settings#change-one-tenant-or-all",
     "release-a-canary",  # A test in tests/docs/walkthroughs runs this guide.
     "trace-and-monitor-services#let-prometheus-discover-your-instances",  # The sidecars' tests run it with Prometheus.
     # These need a container engine. The shop_steps.py files of the compatibility tests run them, except for the push.

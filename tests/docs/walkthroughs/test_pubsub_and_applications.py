@@ -1,4 +1,4 @@
-"""The tutorials on pub/sub and tasks, and the pages that combine recipes, print what they show."""
+"""The pub/sub tutorial, the guide to tasks, and the pages that combine recipes print what they show."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_pubsub_tutorial(tmp_path: Path, form: str) -> None:
 @both_forms
 @pytest.mark.only_warnings("send_receipt failed on attempt", "dead-lettered .*mail is down")
 def test_background_tasks_tutorial(tmp_path: Path, form: str) -> None:
-    follow("tutorials/background-tasks.md", tmp_path, form)
+    follow("how-to/background-tasks.md", tmp_path, form)
 
 
 @both_forms
