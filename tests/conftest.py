@@ -26,6 +26,32 @@ settings.register_profile("explore", derandomize=False, deadline=None, suppress_
 settings.register_profile("seeded", settings.get_profile("explore"), derandomize=True, database=None)
 settings.load_profile("seeded")
 
+# pytest shows the values in a failed assertion only for test files, plugins and the modules registered here.
+pytest.register_assert_rewrite(
+    "tests.compatibility.differential.gateway_steps",
+    "tests.embedded.clients",
+    "tests.kvserver.node.entries",
+    "tests.kvserver.node.quotas",
+    "tests.kvserver.node.restores",
+    "tests.kvserver.node.users",
+    "tests.kvserver.node.written_logs",
+    "tests.kvserver.raft.single_node",
+    "tests.kvserver.web.http2_client",
+    "tests.kvserver.wire.scripted_client",
+    "tests.recipes.client.scripted",
+    "tests.recipes.ctl.admin.advice_scenarios",
+    "tests.recipes.ctl.admin.commands",
+    "tests.recipes.ctl.admin.problem_listing",
+    "tests.recipes.ctl.console.visitors",
+    "tests.recipes.ctl.inventory.commands",
+    "tests.recipes.ctl.sample_store",
+    "tests.recipes.jobs.cron_machines",
+    "tests.recipes.jobs.queue_workers",
+    "tests.recipes.pubsub.reading",
+    "tests.recipes.runtime.forked_child",
+    "tests.recipes.sync.loop_thread",
+)
+
 pytest_plugins = [
     "tests.support.crashes",
     "tests.support.disk_space",

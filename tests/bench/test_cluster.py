@@ -13,7 +13,7 @@ from tests.bench.cluster.secured import SecuredBenchCluster
 from tests.bench.cluster.tables import ROUTES
 from tests.bench.servers import BenchCluster
 from tests.tools.bench_pages import pages
-from tests.tools.bench_pages.test_pages import EVERYTHING, FACTS, run_of
+from tests.tools.bench_pages.sample_runs import EVERYTHING, FACTS, run_of
 
 pytestmark = pytest.mark.slow
 

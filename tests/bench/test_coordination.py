@@ -18,7 +18,7 @@ import pytest
 from tests.bench.coordination import meter, relay, servers
 from tests.bench.load import LoadError
 from tests.tools.bench_pages import pages
-from tests.tools.bench_pages.test_pages import FACTS
+from tests.tools.bench_pages.sample_runs import FACTS
 
 pytestmark = pytest.mark.slow
 

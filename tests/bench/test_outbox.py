@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.tools.bench_pages import pages
-from tests.tools.bench_pages.test_pages import FACTS
+from tests.tools.bench_pages.sample_runs import FACTS
 
 pytestmark = pytest.mark.slow
 

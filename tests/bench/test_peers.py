@@ -14,7 +14,7 @@ from tests.bench.peers import race
 from tests.bench.peers.entrants import AGAINST_RELEASE, ENTRANTS, KVSERVER, ROWS
 from tests.bench.peers.tables import tables
 from tests.tools.bench_pages import pages
-from tests.tools.bench_pages.test_pages import FACTS
+from tests.tools.bench_pages.sample_runs import FACTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.release]
 

@@ -15,7 +15,7 @@ from tests.bench.load import LoadError
 from tests.bench.servers import BenchServer
 from tests.bench.workloads import latency, programs, rates, reads
 from tests.tools.bench_pages import pages
-from tests.tools.bench_pages.test_pages import FACTS
+from tests.tools.bench_pages.sample_runs import FACTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.release]
 

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from kvserver.errors import TROUBLESHOOTING
-from tests.docs.test_tutorials import DOCS
+from tests.docs.guides.reader import DOCS
 from tests.tools.messages import mismatched, unexplained
 from tests.tools.pages import REFERENCE, ROOT, documented, pages
 

@@ -16,7 +16,7 @@ from kvserver.embedded.lease_deadlines import LeaseDeadlines
 from kvserver.lease.lessor import Lessor
 from kvserver.system.embedded_files import EmbeddedFiles
 from recipes.sync import Client
-from tests.embedded.test_lifecycle import client, wait_for_exit
+from tests.embedded.clients import client, wait_for_exit
 from tests.support.embedded import end_servers
 from tests.support.waiting import until
 

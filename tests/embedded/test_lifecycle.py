@@ -13,31 +13,18 @@ from pathlib import Path
 import pytest
 
 from recipes.discovery.keys import workers_prefix
-from recipes.sync import Client, Lock
+from recipes.sync import Lock
 from tests.campaigns.embedded.census import Census
 from tests.embedded import programs
-from tests.examples.test_frameworks import EXAMPLES, program
+from tests.embedded.clients import client, run, wait_for_exit
+from tests.examples.frameworks import EXAMPLES, program
 from tests.platforms.pythons import ROOT
-from tests.support.embedded import is_running, kill_server, log_of, server_pid, server_processes, start_count
+from tests.support.embedded import kill_server, log_of, server_pid, server_processes, start_count
 from tests.support.platforms import LINUX, needs_fork, needs_signals, not_on_windows
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
-
-
-def client(data_dir: Path) -> Client:
-    return Client(f"embedded:{data_dir}", timeout=60)
-
-
-def run(*command: str) -> str:
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=240)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
-
-
-def wait_for_exit(data_dir: Path) -> None:
-    until(lambda: not is_running(data_dir), lambda: f"the server is still running:\n{log_of(data_dir)}")
 
 
 def test_next_call_restarts_a_killed_embedded_server_and_the_lock_survives(data_dir: Path) -> None:

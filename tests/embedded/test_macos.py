@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.embedded.test_lifecycle import client, run
+from tests.embedded.clients import client, run
 from tests.platforms import macos
 from tests.support.embedded import end_servers, server_pid
 

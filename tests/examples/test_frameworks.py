@@ -10,8 +10,6 @@ import socket
 import subprocess
 import sys
 import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -19,33 +17,18 @@ import pytest
 from recipes.discovery.keys import workers_prefix
 from recipes.sync import Client, ConfigStore, Registry
 from recipes.testing import EmbeddedNode
+from tests.examples.frameworks import EXAMPLES, ROOT, program
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings]
 
-ROOT = Path(__file__).resolve().parents[2]
-EXAMPLES = ROOT / "examples" / "frameworks"
 SECONDS = 60
 
 
 def environment(node: EmbeddedNode, directory: Path, **others: str) -> dict[str, str]:
     path = os.pathsep.join((str(ROOT), os.environ["PYTHONPATH"]))
     return {**os.environ, "ETCDCTL_ENDPOINTS": node.endpoint, "PYTHONPATH": path, "HOME": str(directory), **others}
-
-
-@contextmanager
-def program(directory: Path, module: str, *arguments: str, env: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
-    """A Python program that runs until the end of the body; what it prints is shown when the test fails."""
-    process = subprocess.Popen([sys.executable, "-m", module, *arguments], cwd=directory, env=env)
-    try:
-        yield process
-    finally:
-        process.terminate()
-        try:
-            process.wait(SECONDS)
-        finally:
-            process.kill()
 
 
 def call(url: str, method: str = "GET") -> str:

@@ -18,10 +18,8 @@ from kvserver.config.join_flags import founders_expected
 from kvserver.errors import TROUBLESHOOTING
 from kvserver.node.start.bootstrap import found
 from tests.kvserver.cluster.machines import exported
+from tests.kvserver.deployment_files import CONTAINERFILE, DEPLOY, ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
-DEPLOY = ROOT / "examples" / "deploy"
-CONTAINERFILE = DEPLOY / "Containerfile"
 SCRIPTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
 
 

@@ -17,6 +17,7 @@ from recipes.client.internals import store_mark
 from recipes.client.lease_clock import now
 from recipes.pubsub import erased_messages
 from recipes.testing import FaultProxy
+from tests.recipes.pubsub.reading import erased_topics
 from tests.support.etcd import OLD, GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
 from tests.support.waiting import SECONDS_MAX, eventually
@@ -71,12 +72,6 @@ async def is_lost_at_next_renewal(session: Session) -> bool:
             lambda sent_at=sent_at: session.probe() or session.lost.is_set() or clock.acknowledged_at >= sent_at
         )
     return session.state is SessionState.LOST
-
-
-async def erased_topics(kv: Client) -> list[str]:
-    await kv._core.unfinished.wait()
-    problems = [report.problem for report in kv._problems.current(now())]
-    return sorted(problem.subject for problem in problems if problem.kind == "messages_erased")
 
 
 async def test_restore_ends_a_session_but_leaves_its_keys_until_the_lease_expires(site: Site) -> None:

@@ -12,9 +12,9 @@ import sys
 import time
 
 from kvserver.node.shell.crash_points import NAMES
+from tests.campaigns.faults.armed_node import ArmedNode
 from tests.campaigns.faults.campaign import Campaign, Round
 from tests.campaigns.faults.power import try_crash_points
-from tests.campaigns.faults.test_kill import ArmedNode
 from tests.campaigns.summary import print_summary
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 import time
 
 import pytest
 
 from kvserver.node.shell.crash_points import NAMES, CrashPoints
 from kvserver.proto.rpc_pb2 import LeaseGrantRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, PutRequest
+from tests.campaigns.faults.armed_node import ArmedNode
 from tests.campaigns.faults.campaign import Campaign
 from tests.campaigns.faults.checker import Event
 from tests.campaigns.faults.client import Api, Watcher
@@ -16,15 +16,6 @@ from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
-
-
-class ArmedNode(NodeProcess):
-    """A node that dies at the crash point named in its environment."""
-
-    def command(self) -> list[str]:
-        """Return the command line."""
-        arguments = super().command()[3:]
-        return [sys.executable, "-m", "tests.campaigns.faults.armed", *arguments]
 
 
 @pytest.mark.guarantee

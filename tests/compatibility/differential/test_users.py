@@ -10,9 +10,9 @@ import pytest
 from kvserver.proto import auth_pb2 as ab
 from kvserver.proto import rpc_pb2 as pb
 from tests.compatibility.differential.calls import unary
+from tests.compatibility.differential.gateway_steps import b64, post
 from tests.compatibility.differential.harness import Outcome, Pair, Scenario, Side, Step, cases, ctl
-from tests.compatibility.differential.test_gateway import b64, post
-from tests.kvserver.api.test_jwt_tokens import keys
+from tests.kvserver.api.jwt_keys import keys
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 

@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 import websocket
 
+from tests.compatibility.differential.gateway_steps import A, B, post
 from tests.compatibility.differential.harness import (
     STEP_SECONDS_MAX,
     Outcome,
@@ -19,7 +20,6 @@ from tests.compatibility.differential.harness import (
     newer,
     text_of,
 )
-from tests.compatibility.differential.test_gateway import A, B, post
 from tests.kvserver.web.support import needs_websockets
 
 pytestmark = [pytest.mark.slow, needs_websockets]

@@ -12,8 +12,7 @@ import pytest
 from kvserver.system.embedded_files import IDLE_VARIABLE
 from kvserver.version import KVSERVER_VERSION
 from tests.compatibility.released.checkout import LATEST, LATEST_VERSION, V0_5, checkout
-from tests.embedded.test_lifecycle import client, wait_for_exit
-from tests.embedded.test_one_store import kvctl
+from tests.embedded.clients import client, kvctl, wait_for_exit
 from tests.support.embedded import end_servers
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -16,7 +16,7 @@ from pydantic import BaseModel, BeforeValidator
 from recipes.sync import Client, ConfigStore, HotConfig, Service
 from recipes.testing import EmbeddedNode
 from tests.compatibility.released.checkout import LATEST, checkout
-from tests.recipes.ctl.inventory.test_commands import kvctl
+from tests.recipes.ctl.inventory.commands import kvctl
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -12,7 +12,7 @@ from kvserver.auth.store import READ, READWRITE, WRITE, AuthStore
 from kvserver.proto import lock_pb2
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.auth_pb2 import Permission
-from tests.kvserver.node.test_authorization import A, B, Client, change_as_root, do, get, guarded, put, revoke, told
+from tests.kvserver.node.users import A, B, Client, change_as_root, do, get, guarded, put, revoke, told
 
 PROGRESS = pb.WatchRequest(progress_request={}).SerializeToString()
 

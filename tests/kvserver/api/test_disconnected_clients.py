@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from kvserver.proto import election_pb2, lock_pb2
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.web import connections
-from tests.kvserver.api.test_closed_streams import LEASE, Member, post, running
+from tests.kvserver.api.running_member import LEASE, Member, post, running
 from tests.kvserver.web.transports import Grpc, Http1, Http2
 from tests.support.certificates import TestAuthority
 from tests.support.platforms import needs_linux

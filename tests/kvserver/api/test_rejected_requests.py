@@ -20,7 +20,7 @@ from kvserver.proto import election_pb2, lock_pb2
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.server import Server
 from recipes import Client
-from tests.kvserver.node import test_authorization as simulated
+from tests.kvserver.node import users as simulated
 from tests.support.garbage import collector_off
 
 pytestmark = pytest.mark.slow

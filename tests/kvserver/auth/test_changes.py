@@ -7,7 +7,7 @@ import pytest
 from kvserver import errors
 from kvserver.auth.changes import BY_NUMBER, CHANGES
 from kvserver.auth.store import READ, READWRITE, WRITE, Identity, User
-from tests.kvserver.auth.test_store import new_store, permission, refused
+from tests.kvserver.auth.sample_store import new_store, permission, refused
 
 READS, WRITES = permission(READ, b"a/", b"a0"), permission(WRITE, b"a/w")
 ANN = User("hash of ann", roles=("app",))

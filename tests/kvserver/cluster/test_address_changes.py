@@ -20,9 +20,9 @@ from kvserver.errors import StartupError
 from kvserver.node.service import outcome
 from kvserver.proto.rpc_pb2 import MemberRemoveRequest
 from kvserver.server import Server
+from tests.kvserver.cluster.in_process import serving
+from tests.kvserver.cluster.in_process import starting as starting_all
 from tests.kvserver.cluster.machines import Machines
-from tests.kvserver.cluster.test_clone_detection import starting as starting_all
-from tests.kvserver.cluster.test_manager import serving
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release]

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,27 +15,13 @@ from kvserver.errors import ConfigError, MemberFencedError
 from kvserver.server import Server
 from kvserver.storage import IncompleteDataError
 from kvserver.storage.wal import FENCED_NAME
+from tests.kvserver.cluster.in_process import starting
 from tests.kvserver.cluster.machines import Machines
 from tests.support.processes import free_port
 from tests.support.suites import in_release
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
-
-
-@asynccontextmanager
-async def starting(*configs: Config) -> AsyncIterator[tuple[list[Server], asyncio.Future[list[None]]]]:
-    """Start servers concurrently; yield them, and the future of their starts."""
-    servers = [Server(config) for config in configs]
-    tasks = [asyncio.create_task(server.start()) for server in servers]
-    try:
-        yield servers, asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-        for server in servers:
-            await server.stop()
 
 
 async def test_machines_cloned_from_one_disk_image_get_distinct_member_ids_and_private_keys(tmp_path: Path) -> None:

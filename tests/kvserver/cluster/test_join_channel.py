@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -13,13 +11,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 from kvserver.cluster.bootstrap import join_channel
-from kvserver.cluster.bootstrap.join_channel import ChannelServer, Json, NoResponseError, call
+from kvserver.cluster.bootstrap.join_channel import NoResponseError, call
 from kvserver.cluster.bootstrap.join_tokens import JoinToken, Verifier
 from kvserver.errors import ConfigError, KvError
-from kvserver.web.listener import Listener
+from tests.kvserver.cluster.in_process import TOKEN, answering
 from tests.support.platforms import needs_linux
-
-TOKEN = JoinToken(1_000_000)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
@@ -49,25 +45,6 @@ def test_join_token_proof_is_rejected_for_another_handshake_or_when_made_by_the_
     assert verifier.accepts(TOKEN.proof(b"one"), b"one")
     assert not verifier.accepts(TOKEN.proof(b"one"), b"other")
     assert not verifier.accepts(verifier.proof(b"one"), b"one")
-
-
-@asynccontextmanager
-async def answering(folder: Path, verifier: Verifier) -> AsyncIterator[tuple[str, list[Json], ChannelServer]]:
-    heard: list[Json] = []
-
-    async def answer(request: Json, token: Verifier, host: str) -> Json:
-        heard.append(request)
-        return {"echo": request["ask"], "token": token.id}
-
-    answerer = ChannelServer(folder, lambda: [JoinToken(0).verifier(), verifier], answer)
-    listener = Listener("listen-peer-urls", ["http://127.0.0.1:0"], grpc=None, http=None, join=answerer.take)
-    listener.bind()
-    listener.start()
-    try:
-        yield listener.urls[0], heard, answerer
-    finally:
-        listener.close()
-        await answerer.close()
 
 
 @pytest.mark.asyncio

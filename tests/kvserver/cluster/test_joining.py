@@ -20,7 +20,7 @@ from kvserver.cluster.ca import KEYS, SAVED, Authorities, read_files
 from recipes.errors import ClientError
 from recipes.sync import Client
 from tests.kvserver.cluster.machines import JoiningProcess, Machines, context_of, exported, kvserver
-from tests.kvserver.integration.test_secrets import forms, stored
+from tests.kvserver.integration.secret_search import forms, stored
 from tests.support.etcd import ETCDCTL
 from tests.support.processes import NodeProcess
 from tests.support.waiting import SECONDS_MAX, until

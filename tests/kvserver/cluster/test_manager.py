@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,6 +23,7 @@ from kvserver.config import Config
 from kvserver.node.service import outcome
 from kvserver.proto.healing_pb2 import ResizeRequest
 from kvserver.server import Server
+from tests.kvserver.cluster.in_process import serving
 from tests.kvserver.cluster.machines import JoiningProcess, Machines
 from tests.kvserver.cluster.trials import kvctl
 from tests.support.waiting import eventually
@@ -39,16 +39,6 @@ def quick_healing(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def no_upkeep(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600.0)
-
-
-@asynccontextmanager
-async def serving(machines: Iterable[JoiningProcess]) -> AsyncIterator[list[Server]]:
-    servers = [Server(machine.config()) for machine in machines]
-    try:
-        await asyncio.gather(*(server.start() for server in servers))
-        yield servers
-    finally:
-        await asyncio.gather(*(server.stop() for server in servers))
 
 
 async def command(machine: JoiningProcess, ask: str) -> dict[str, object]:

@@ -10,8 +10,8 @@ from tornado.httpclient import AsyncHTTPClient
 
 from kvserver.server import Server
 from recipes import Client, ConfigStore, HotConfig
-from tests.kvserver.cluster.test_clone_detection import starting
-from tests.kvserver.node.test_revision_bump import configs
+from tests.kvserver.cluster.in_process import starting
+from tests.kvserver.node.restores import configs
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]

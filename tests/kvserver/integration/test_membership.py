@@ -7,26 +7,14 @@ import json
 import pytest
 
 from kvserver import limits
+from tests.kvserver.integration.etcdctl import ctl
 from tests.support.clusters import ClusterProcesses, MemberProcess
-from tests.support.etcd import Output, etcdctl
+from tests.support.etcd import etcdctl
 from tests.support.processes import free_port
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SECONDS_MAX = 60.0
-
-
-def ctl(member: MemberProcess, *args: str) -> str:
-    """Run etcdctl against a member until it succeeds: elections take their time."""
-    answers: list[Output] = []
-
-    def succeeded() -> bool:
-        answers.append(etcdctl(member.endpoint, *args))
-        return not answers[-1].exit_code
-
-    until(succeeded, lambda: f"{args}: {answers[-1].stderr.decode()}")
-    return answers[-1].stdout.decode()
 
 
 def names(member: MemberProcess) -> list[str]:

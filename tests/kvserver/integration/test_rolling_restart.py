@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.kvserver.integration.etcdctl import ctl
 from tests.kvserver.integration.restarts import restart_under_writes
-from tests.kvserver.integration.test_membership import ctl
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import OLD, etcdctl_environment, newest
 from tests.support.waiting import until

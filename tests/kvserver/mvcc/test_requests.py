@@ -29,11 +29,7 @@ from kvserver.proto.rpc_pb2 import (
     RangeResponse,
     ResponseHeader,
 )
-
-
-def header(revision: int) -> bytes:
-    body = ResponseHeader(cluster_id=1, revision=revision).SerializeToString()
-    return b"\x0a" + bytes((len(body),)) + body
+from tests.kvserver.mvcc.headers import header
 
 
 @pytest.fixture

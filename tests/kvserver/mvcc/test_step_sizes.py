@@ -21,7 +21,7 @@ from kvserver.mvcc.response_size import response_size_slices
 from kvserver.mvcc.txn import Txn
 from kvserver.mvcc.txn_execution import execute_slices
 from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest, TxnRequest
-from tests.kvserver.mvcc.test_requests import header
+from tests.kvserver.mvcc.headers import header
 
 pytestmark = pytest.mark.slow
 

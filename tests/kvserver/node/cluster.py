@@ -259,3 +259,10 @@ def members(ticket: Ticket) -> dict[int, bool]:
     """The ids in an answer, and whether they are learners."""
     assert isinstance(ticket.result, bytes), ticket.result
     return {member.ID: member.isLearner for member in pb.MemberListResponse.FromString(ticket.result).members}
+
+
+def write(cluster: Cluster, shell: Shell, count: int, prefix: bytes = b"") -> None:
+    """Write keys on a member, and see it through."""
+    for first in range(0, count, 50):
+        numbers = range(first, min(first + 50, count))
+        cluster.see_through(*[shell.put(b"%s%d" % (prefix, number)) for number in numbers])

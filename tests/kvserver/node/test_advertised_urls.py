@@ -18,7 +18,7 @@ from kvserver.node.start import advertised_urls
 from kvserver.node.start.advertised_urls import with_resolved_entry
 from kvserver.node.start.assembly import assemble
 from kvserver.server import Server
-from tests.kvserver.system.test_lookups import SHORT, SlowDns, dns  # noqa: F401 (a fixture)
+from tests.kvserver.system.slow_dns import SHORT, SlowDns, dns  # noqa: F401 (a fixture)
 from tests.support.member import Member
 from tests.support.platforms import not_on_windows
 from tests.support.processes import free_port

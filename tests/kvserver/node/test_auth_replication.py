@@ -13,12 +13,9 @@ from kvserver.node.core.state_machine import StateHeader
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.auth_pb2 import Permission
 from kvserver.web.gateway import CallHead
-from tests.kvserver.node.cluster import Cluster, running
-from tests.kvserver.node.shell import Shell, Ticket
-from tests.kvserver.node.test_snapshot_transfer import write
-
-USERS = {"cluster_version": "3.7.0"}
-"""What members run that know users."""
+from tests.kvserver.node.cluster import Cluster, running, write
+from tests.kvserver.node.shell import Shell
+from tests.kvserver.node.users import USERS, change
 
 PREPARED = {
     "UserAdd": pb.AuthUserAddRequest(name="ann", hashedPassword="$2b$ann"),
@@ -28,13 +25,6 @@ PREPARED = {
     ),
     "UserGrantRole": pb.AuthUserGrantRoleRequest(user="ann", role="app"),
 }
-
-
-def change(shell: Shell, name: str, request: object) -> Ticket:
-    """Change users or roles."""
-    ticket = Ticket(shell, request)
-    shell.service.change_auth(name, request, ticket)  # type: ignore[arg-type]
-    return ticket
 
 
 def prepare(shell: Shell) -> None:

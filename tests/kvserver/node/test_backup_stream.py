@@ -16,8 +16,8 @@ from kvserver.mvcc.ranges import run
 from kvserver.node.core.backup_stream import DatabaseStream
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.proto import rpc_pb2 as pb
+from tests.kvserver.node.entries import entry_of
 from tests.kvserver.node.shell import new_machine
-from tests.kvserver.node.test_state_machine import entry_of
 
 PIECE_BYTES = 4096
 

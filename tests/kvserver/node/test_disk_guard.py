@@ -14,8 +14,8 @@ from kvserver.node.core.quota.budgets import LimitKind
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.storage import WalOptions
 from tests.kvserver.node.cluster import Cluster, running
+from tests.kvserver.node.quotas import AUTO, MIB, QUIET_TICKS, alarms, delete_items, member, submit
 from tests.kvserver.node.shell import Shell, Ticket, put
-from tests.kvserver.node.test_quota import AUTO, MIB, QUIET_TICKS, alarms, delete_items, member, submit
 from tests.support import member as member_support
 from tests.support.simfs import SimFileSystem
 

@@ -8,8 +8,8 @@ import pytest
 
 from kvserver import limits
 from kvserver.proto import rpc_pb2 as pb
+from tests.kvserver.node.quotas import QUOTA, accepts, delete_op, member, put_op
 from tests.kvserver.node.shell import Shell, put, txn
-from tests.kvserver.node.test_quota import QUOTA, accepts, delete_op, member, put_op
 
 pytestmark = pytest.mark.slow
 

@@ -22,7 +22,7 @@ from kvserver.storage import OsFileSystem
 from kvserver.storage.dump import dump
 from kvserver.storage.wal_verification import SegmentReader
 from recipes import Client
-from tests.kvserver.node.test_revision_bump import configs, restore
+from tests.kvserver.node.restores import configs, restore
 
 HISTORIES = {
     "one segment": "ww",

@@ -20,7 +20,7 @@ from kvserver.response_budget import Charge
 from kvserver.wire.server import StreamMethod
 from tests.kvserver.node.cluster import Cluster, running
 from tests.kvserver.node.shell import Shell, Ticket, txn
-from tests.kvserver.node.test_authorization import Client, do, get, guarded, put, told
+from tests.kvserver.node.users import Client, do, get, guarded, put, told
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ from random import Random
 from kvserver.config import Config
 from kvserver.node.start.assembly import assemble
 from kvserver.raft import HardState
-from tests.kvserver.node.test_force_new_cluster import founding, put, remove, run, write_log
+from tests.kvserver.node.written_logs import founding, put, remove, run, write_log
 
 
 def test_restarted_member_applies_and_durably_commits_all_changes_but_the_last() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import shutil
 import time
 import urllib.request
@@ -24,11 +23,10 @@ from kvserver.mvcc.store import Store
 from kvserver.node.start.revision_bump import bump_revision, clock_revision
 from kvserver.server import Server
 from recipes import Client
-from recipes.ctl.cli import main
 from recipes.ctl.inventory.space import space_report
 from tests.kvserver.bbolt.stores import file_of, read_back, store_of
 from tests.kvserver.cluster.machines import Machines, kvserver
-from tests.support.processes import free_port
+from tests.kvserver.node.restores import configs, restore
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.slow
@@ -41,31 +39,6 @@ def backup(tmp_path: Path) -> Path:
     path = tmp_path / "backup.db"
     path.write_bytes(file_of(STORE))
     return path
-
-
-def configs(directory: Path, size: int = 1) -> list[Config]:
-    urls = {f"m{number}": f"http://127.0.0.1:{free_port()}" for number in range(size)}
-    return [
-        Config(
-            name=name,
-            data_dir=str(directory / name),
-            listen_client_urls=("http://127.0.0.1:0",),
-            listen_peer_urls=(url,),
-            initial_advertise_peer_urls=(url,),
-            initial_cluster=",".join(map("=".join, urls.items())),
-        )
-        for name, url in urls.items()
-    ]
-
-
-def restore(backup: Path, config: Config, *flags: str) -> Config:
-    words = ["snapshot", "restore", str(backup), f"--data-dir={config.data_dir}", f"--name={config.name}", *flags]
-    words += [
-        f"--initial-cluster={config.initial_cluster}",
-        f"--initial-advertise-peer-urls={config.listen_peer_urls[0]}",
-    ]
-    assert main(words, io.BytesIO(), io.BytesIO(), io.BytesIO(), {}) == 0
-    return config
 
 
 async def revision_of(members: Sequence[Config]) -> int:

@@ -9,15 +9,8 @@ import pytest
 from kvserver.limits import RAFT_LOG_SLACK_ENTRIES
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.raft import Role
-from tests.kvserver.node.cluster import Cluster
+from tests.kvserver.node.cluster import Cluster, write
 from tests.kvserver.node.shell import SETTINGS, Shell
-
-
-def write(cluster: Cluster, shell: Shell, count: int, prefix: bytes = b"") -> None:
-    """Write keys on a member, and see it through."""
-    for first in range(0, count, 50):
-        numbers = range(first, min(first + 50, count))
-        cluster.see_through(*[shell.put(b"%s%d" % (prefix, number)) for number in numbers])
 
 
 def lagging(cluster: Cluster) -> tuple[Shell, Shell]:

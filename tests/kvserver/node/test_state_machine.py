@@ -18,22 +18,18 @@ from kvserver.mvcc.txn import SLICE_OPERATIONS, Operation, Txn
 from kvserver.node.core import log_records
 from kvserver.node.core.membership import Member, addition, removal
 from kvserver.node.core.response_headers import HeaderEncoder
-from kvserver.node.core.state_machine import Job, LongEntry, StateMachine
-from kvserver.node.core.transport import Result, whole
+from kvserver.node.core.state_machine import LongEntry, StateMachine
+from kvserver.node.core.transport import Result
 from kvserver.node.start.replay import replay
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.auth_pb2 import Permission
 from kvserver.raft import ConfChange, ConfChangeSingle, ConfChangeType, ConfState, Entry, EntryType
 from kvserver.raft.confchange import apply_change
 from kvserver.version import DATA_FORMAT
+from tests.kvserver.node.entries import apply, entry_of
 from tests.kvserver.node.shell import CLUSTER, MEMBER, new_machine
 
 KEYS = [b"a", b"b", b"c", b"d", b"e", b"f"]
-
-
-def entry_of(index: int, kind: bytes, request: object) -> Entry:
-    assert hasattr(request, "SerializeToString")
-    return Entry(1, index, EntryType.NORMAL, kind + request.SerializeToString())
 
 
 def random_operation(rng: Random, depth: int = 0) -> pb.RequestOp:
@@ -91,26 +87,6 @@ def random_request(rng: Random, revision: int) -> tuple[bytes, object]:
     else:
         alarm, change = rng.choice([pb.NOSPACE, pb.NOSPACE, pb.CORRUPT]), pb.AlarmRequest.ACTIVATE
     return log_records.ALARM, pb.AlarmRequest(action=change, memberID=1, alarm=alarm)
-
-
-def apply(machine: StateMachine, entry: Entry, request: object, *, unasked: bool = False) -> Result:
-    """Apply an entry and all work it began; answer as the proposer would be."""
-    result = machine.apply_without_waiter(entry) if unasked else machine.apply(entry, request)
-    if isinstance(result, LongEntry):
-        try:
-            result = whole(run(result.steps))
-        except KvError as error:
-            result = error
-    finished: list[bytes] = []
-    for job in machine.jobs:
-        try:
-            while True:
-                next(job.steps)
-        except StopIteration as end:
-            finished.append(end.value)
-    machine.jobs.clear()
-    machine.applied_index, machine.applied_term = entry.index, entry.term
-    return finished[-1] if isinstance(result, Job) else result
 
 
 def outcome(result: Result) -> tuple[object, ...]:

@@ -20,8 +20,8 @@ from kvserver.node.start.replay import replay
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.auth_pb2 import Permission
 from kvserver.raft import Entry, EntryType
+from tests.kvserver.node.entries import apply, entry_of
 from tests.kvserver.node.shell import new_machine
-from tests.kvserver.node.test_state_machine import apply, entry_of
 
 Fields = dict[str, Any]
 

@@ -10,8 +10,8 @@ from kvserver import limits
 from kvserver.mvcc.revision_log import RevisionLog
 from kvserver.proto import rpc_pb2 as pb
 from tests.kvserver.node.cluster import running
+from tests.kvserver.node.quotas import AUTO, QUOTA, SMALL_MEMORY, VALUE, accepts, delete_items, fill, member, put_op
 from tests.kvserver.node.shell import Shell, put, txn
-from tests.kvserver.node.test_quota import AUTO, QUOTA, SMALL_MEMORY, VALUE, accepts, delete_items, fill, member, put_op
 
 pytestmark = pytest.mark.slow
 

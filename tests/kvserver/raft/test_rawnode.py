@@ -29,6 +29,7 @@ from kvserver.raft import (
     UncommittedLimitError,
 )
 from tests.kvserver.raft.invariants import Invariants
+from tests.kvserver.raft.single_node import follow, settle
 
 ONE = InitialState(snapshot=Snapshot(0, 0, ConfState(voters=(1,))))
 
@@ -42,30 +43,6 @@ def turn(node: RawNode) -> Ready:
     ready = node.ready()
     assert ready is not None
     return follow(node, ready)
-
-
-def follow(node: RawNode, ready: Ready) -> Ready:
-    """Apply what a ready says is committed."""
-    for entry in ready.committed_entries:
-        if entry.type:
-            node.apply_conf_change(ConfChange.decode(entry.data))
-    if ready.committed_entries:
-        node.applied_to(ready.committed_entries[-1].index)
-    return ready
-
-
-def settle(node: RawNode) -> list[Entry]:
-    """Run turns until nothing is left to do; answer what was applied."""
-    applied = []
-    for _ in range(100):
-        ready = node.ready()
-        if ready is None:
-            return applied
-        follow(node, ready)
-        applied.extend(ready.committed_entries)
-        if ready.needs_persist:
-            node.persisted(ready)
-    raise AssertionError("there is always something to do")
 
 
 def leader(initial: InitialState = ONE, **settings: int) -> RawNode:

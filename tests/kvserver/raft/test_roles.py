@@ -10,7 +10,6 @@ from kvserver.raft import (
     ConfChange,
     ConfChangeError,
     ConfChangePendingError,
-    ConfChangeSingle,
     ConfChangeType,
     Config,
     ConfState,
@@ -30,44 +29,7 @@ from kvserver.raft import (
 )
 from kvserver.raft.rawnode import ENTRY_MEMORY_BYTES
 from tests.kvserver.raft.script import FixedRng
-from tests.kvserver.raft.test_rawnode import follow
-
-ELECTION_TICKS = 10
-VOTERS = ConfState(voters=(1, 2, 3))
-
-
-def change(kind: ConfChangeType, member_id: int) -> ConfChange:
-    return ConfChange((ConfChangeSingle(kind, member_id),))
-
-
-def member(*entries: Entry, conf_state: ConfState = VOTERS, **settings: int) -> RawNode:
-    """Return member 1 in term 1."""
-    config = Config(1, FixedRng(1), election_ticks=ELECTION_TICKS, pre_vote=False, **settings)
-    return RawNode(config, InitialState(HardState(1), Snapshot(0, 0, conf_state), list(entries)))
-
-
-def sent(node: RawNode, kind: MessageType | None = None) -> list[Message]:
-    """Do all pending work, and return the messages of one type."""
-    messages = []
-    while (ready := node.ready()) is not None:
-        follow(node, ready)
-        messages += [*ready.messages, *ready.messages_after_persist]
-        if ready.needs_persist:
-            node.persisted(ready)
-    return [message for message in messages if message.type is kind]
-
-
-def elect(node: RawNode) -> RawNode:
-    node.campaign()
-    sent(node)
-    node.step(Message(MessageType.VOTE_RESPONSE, 1, 2, node.term))
-    sent(node)
-    assert node.is_leader
-    return node
-
-
-def acknowledge(leader: RawNode, from_id: int) -> None:
-    leader.step(Message(MessageType.APPEND_RESPONSE, 1, from_id, leader.term, index=leader.last_index()))
+from tests.kvserver.raft.single_node import ELECTION_TICKS, VOTERS, acknowledge, change, elect, member, sent
 
 
 def established(**settings: int) -> RawNode:

@@ -19,7 +19,7 @@ from kvserver.raft import (
     RolledBackError,
     Snapshot,
 )
-from tests.kvserver.raft.test_rawnode import settle
+from tests.kvserver.raft.single_node import settle
 
 
 def member(member_id: int, hard_state: HardState, *terms: int) -> RawNode:

@@ -5,11 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver.raft import ConfChangeType, ConfState, Entry, EntryType, Message, MessageType, RawNode, Role
-from tests.kvserver.raft.test_roles import ELECTION_TICKS, change, member, sent
-
-
-def entry(term: int, index: int) -> Entry:
-    return Entry(term, index, EntryType.NORMAL, b"")
+from tests.kvserver.raft.single_node import ELECTION_TICKS, change, entry, member, sent
 
 
 def restarted_with_promotions(*learners: int) -> RawNode:

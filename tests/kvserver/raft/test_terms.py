@@ -22,8 +22,7 @@ from kvserver.raft import (
     Snapshot,
 )
 from tests.kvserver.raft.script import FixedRng
-from tests.kvserver.raft.test_roles import VOTERS, acknowledge, elect, sent
-from tests.kvserver.raft.test_safety import entry
+from tests.kvserver.raft.single_node import VOTERS, acknowledge, elect, entry, sent
 
 TERM = 5
 VOTE_RESPONSES = {MessageType.VOTE: MessageType.VOTE_RESPONSE, MessageType.PRE_VOTE: MessageType.PRE_VOTE_RESPONSE}

@@ -13,7 +13,7 @@ import pytest
 from kvserver.system import lookups
 from kvserver.system.lookups import Lookup, LookupTimeoutError, look_up
 from recipes import Client
-from tests.kvserver.system.test_lookups import NEVER, read_with_kvctl
+from tests.kvserver.system.slow_dns import NEVER, read_with_kvctl
 from tests.recipes.client.members import FakeMember
 from tests.support.waiting import SECONDS_MAX
 

@@ -9,8 +9,6 @@ import re
 import socket
 import subprocess
 import sys
-import threading
-from collections.abc import Iterator
 from contextlib import closing
 from functools import wraps
 from pathlib import Path
@@ -21,7 +19,6 @@ import pytest
 from kvserver import limits
 from kvserver.cluster.bootstrap.join_channel import NoResponseError, call
 from kvserver.peer import dial, fetch_view
-from kvserver.proto import rpc_pb2
 from kvserver.security import hostnames
 from kvserver.system import lookups
 from kvserver.system.dialing import resolve
@@ -33,62 +30,15 @@ from recipes.ctl.sidecar.resolver import HostResolver
 from recipes.discovery import own_address
 from recipes.discovery.network_check import NetworkCheck
 from recipes.errors import UnavailableError
-from tests.kvserver.cluster.test_join_channel import TOKEN, answering
+from tests.kvserver.cluster.in_process import TOKEN, answering
+from tests.kvserver.system.slow_dns import NEVER, SHORT, SlowDns, dns, read_with_kvctl
 from tests.recipes.client.members import FakeMember
 from tests.support.platforms import needs_fork, needs_linux, not_on_windows
-from tests.support.waiting import SECONDS_MAX, eventually, until
+from tests.support.waiting import SECONDS_MAX, eventually
 
-SHORT = 0.02
-NEVER = 600
+__all__ = ["dns"]
+
 TIMED_OUT = "the DNS lookup timed out"
-
-
-class SlowDns:
-    """Holds the lookups of names that end in ``.test``.
-
-    Attributes:
-        address: What those names resolve to, or None if they are unknown.
-        asked: The name of each of their lookups so far.
-        is_slow: Whether new lookups are held.
-    """
-
-    def __init__(self) -> None:
-        self.address: str | None = "127.0.0.1"
-        self.asked: list[str] = []
-        self.is_slow = True
-        self._released = threading.Event()
-        self._real = socket.getaddrinfo
-
-    def getaddrinfo(self, host: str, *arguments: object, **options: object) -> list[tuple]:
-        if not str(host).endswith(".test"):
-            return self._real(host, *arguments, **options)
-        self.asked.append(host)
-        if self.is_slow:
-            self._released.wait()
-        if self.address is None:
-            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return self._real(self.address, *arguments, **options)
-
-    def finish(self) -> None:
-        """End the running lookups, as if after five more seconds. Later ones are held again."""
-        running = list(lookups._running.values())
-        for lookup in running:
-            lookup._started_at -= 5
-        self._released.set()
-        until(lambda: all(lookup._outcome is not None for lookup in running))
-        self._released.clear()
-
-
-@pytest.fixture
-def dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[SlowDns]:
-    """Install a :class:`SlowDns`. No lookup is repeated, so that the number of queries does not depend on timing."""
-    monkeypatch.setattr(lookups, "REPEAT_SECONDS", NEVER)
-    resolver = SlowDns()
-    monkeypatch.setattr(socket, "getaddrinfo", resolver.getaddrinfo)
-    yield resolver
-    resolver.is_slow = False
-    resolver.finish()
-    lookups._succeeded.clear()
 
 
 async def time_out(name: str = "a.test") -> None:
@@ -187,20 +137,6 @@ async def test_client_names_an_invalid_host() -> None:
     async with Client("a..b:1", dial_timeout=NEVER) as kv:
         with pytest.raises(UnavailableError, match=r"a\.\.b:1 \(invalid host name"):
             await kv._core.channel._pool.connect()
-
-
-def read_with_kvctl(endpoints: list[str], timeout: float = SECONDS_MAX, dial_timeout: float = 0.2) -> bytes:
-    client = transport.Client(
-        endpoints,
-        tls=None,
-        credentials=None,
-        dial_timeout=dial_timeout,
-        keepalive_seconds=NEVER,
-        keepalive_timeout_seconds=NEVER,
-        warn=print,
-    )
-    with closing(client):
-        return client.call("KV/Range", rpc_pb2.RangeRequest(), rpc_pb2.RangeResponse, timeout).kvs[0].value
 
 
 @pytest.mark.asyncio

@@ -20,7 +20,7 @@ from kvserver.proto.rpc_pb2 import PutRequest, PutResponse
 from kvserver.wire.client import GrpcConnection
 from kvserver.wire.messages import frame_message
 from tests.kvserver.web.proxies import PROXIES, Proxy, SecureNode, check_through, installed, secure_node
-from tests.kvserver.web.test_websocket import HANDSHAKE
+from tests.kvserver.web.transports import HANDSHAKE
 from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]

@@ -14,8 +14,8 @@ from kvserver import limits
 from kvserver.proto.rpc_pb2 import DeleteRangeResponse, RangeResponse, TxnResponse, WatchResponse
 from kvserver.web.json_streaming import has_few_values, json_slices
 from kvserver.web.jsonpb import Codec, codec_of
+from tests.kvserver.web.response_strategies import RESPONSES
 from tests.kvserver.web.support import serving
-from tests.kvserver.web.test_jsonpb import RESPONSES
 
 pytestmark = pytest.mark.slow
 

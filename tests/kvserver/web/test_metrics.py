@@ -12,8 +12,8 @@ import pytest
 from kvserver.metrics import DEFINITIONS, Histogram, Metrics
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveResponse, PutRequest, PutResponse, RangeResponse, ResponseHeader
 from kvserver.wire.client import GrpcConnection
+from tests.kvserver.web.http2_client import connected
 from tests.kvserver.web.support import handled_calls, serving
-from tests.kvserver.web.test_http2 import connected
 from tests.support.waiting import eventually
 
 

@@ -8,10 +8,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from kvserver import limits
-from kvserver.request_budget import RequestBudget, RequestShares, Reservation
-from tests.kvserver.web.support import Served, handled_calls, serving
-from tests.kvserver.web.test_http2 import connected
-from tests.support.clock import Clock
+from tests.kvserver.web.http2_client import connected
+from tests.kvserver.web.support import Served, SpentBudget, handled_calls, serving
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -42,17 +40,6 @@ async def put_chunked(served: Served) -> int:
 async def put_over_http2(served: Served) -> int:
     async with connected(served) as client:
         return (await client.request("POST", "/v3/kv/put", BODY)).status
-
-
-class SpentBudget:
-    """A budget whose room for large requests is taken."""
-
-    def __init__(self) -> None:
-        self.timer = Clock()
-        self.budget = RequestBudget(RequestShares(200_000, 1_000_000), self.timer.call_later)
-        self.holder = Reservation(self, pytest.fail, pytest.fail)
-        self.budget.update(self.holder, 200_000, 200_000)
-        self.budget.complete(self.holder)
 
 
 @pytest.mark.parametrize("put", [put_with_length, put_chunked, put_over_http2])

@@ -10,8 +10,8 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -30,28 +30,19 @@ from kvserver.security.tls_connection import TlsConnection
 from kvserver.web.http1 import TornadoExchange
 from kvserver.wire.client import GrpcConnection, GrpcError
 from recipes.client.transport.tls import offer_http2
-from tests.kvserver.web.support import Raw, Served, serving
+from tests.kvserver.web.support import HTTPS, REFUSAL, Raw, Served, secure, serving
 from tests.support.certificates import Pair, TestAuthority, bare_certificate
 from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.slow
 
-HTTPS = "https://127.0.0.1:0"
-REFUSAL = b"CommonName of client sending a request against gateway will be ignored and not used as expected\n"
 PUT, RANGE = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range"
 
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> TestAuthority:
     return TestAuthority(tmp_path_factory.mktemp("authority"))
-
-
-@asynccontextmanager
-async def secure(authority: TestAuthority, **flags: object) -> AsyncIterator[Served]:
-    pair = authority.server()
-    async with serving(HTTPS, cert_file=str(pair.cert), key_file=str(pair.key), **flags) as served:
-        yield served
 
 
 async def put_by_grpc(served: Served, context: ssl.SSLContext | None, value: bytes = b"v") -> None:

@@ -8,7 +8,20 @@ from hpack import Encoder
 
 from kvserver.wire import frames
 from kvserver.wire.messages import frame_message
-from tests.kvserver.web.test_websocket import HANDSHAKE, TEXT, frame
+
+HANDSHAKE = {
+    "Connection": "Upgrade",
+    "Upgrade": "websocket",
+    "Sec-WebSocket-Key": "YWFhYWFhYWFhYWFhYWFhYQ==",
+    "Sec-WebSocket-Version": "13",
+}
+TEXT, PING = 0x81, 0x89
+
+
+def frame(first_byte, payload):
+    """Return a client's frame. Its mask is zero, which leaves the payload unchanged."""
+    size = bytes([0x80 | len(payload)]) if len(payload) < 126 else b"\xfe" + len(payload).to_bytes(2)
+    return bytes([first_byte]) + size + bytes(4) + payload
 
 
 class Http1:

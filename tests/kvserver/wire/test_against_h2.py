@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvserver.wire.client_connection import ClientConnection
 from kvserver.wire.limits import WireLimits
 from tests.kvserver.wire.raw import FakeClock, Server, message
-from tests.kvserver.wire.test_client_connection import Outcome, Recorder
+from tests.kvserver.wire.scripted_client import Outcome, Recorder
 
 HEADERS = [
     (":method", "POST"),

@@ -13,7 +13,7 @@ from kvserver.wire import client_connection
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server_connection import ServerConnection
 from tests.kvserver.wire.raw import Server, message
-from tests.kvserver.wire.test_client_connection import Outcome, Recorder
+from tests.kvserver.wire.scripted_client import Outcome, Recorder
 from tests.support.clock import Clock
 
 pytestmark = pytest.mark.slow

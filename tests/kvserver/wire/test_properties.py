@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kvserver.wire.limits import WireLimits
 from tests.kvserver.wire.raw import DATA, HEADERS, PREFACE, Server, frame, message
 from tests.kvserver.wire.raw import settings as settings_frame
-from tests.kvserver.wire.test_client_connection import Client, Recorder
+from tests.kvserver.wire.scripted_client import Client, Recorder
 
 pytestmark = pytest.mark.slow
 

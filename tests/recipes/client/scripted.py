@@ -11,12 +11,22 @@ from unittest.mock import AsyncMock, Mock
 from google.protobuf.message import Message
 
 from kvserver.errors import Code
+from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.wire.errors import GrpcError
-from recipes import Client
+from recipes import Client, Session
 from recipes.client.transport.channel import Channel
+from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.client.transport.settings import ChannelConfig
+from recipes.client.transport.store_identity import StoreChange, StoreIdentity
+from recipes.client.transport.watch import Subscription, WatchHub, WatchSink, WatchSpec
+from recipes.errors import ClientError
 from tests.support.processes import refusing_port
 from tests.support.virtual_time import elapsed, settle
+
+TTL = 10
+GRANTED = rpc_pb2.LeaseGrantResponse(TTL=TTL)
+
+REVISION = 10
 
 
 def offline_client(**options: Any) -> Client:
@@ -114,3 +124,96 @@ def scripted_channel() -> Mock:
 
     channel.stream.side_effect = open_stream
     return channel
+
+
+class Granting:
+    """A session whose grants have these outcomes, and whose hub only records calls."""
+
+    def __init__(self, *outcomes: object) -> None:
+        client = offline_client()
+        self.hub = Mock(spec=KeepaliveHub)
+        client._core.keepalives = lambda own_thread: self.hub
+        self.grant = client.rpc.lease.grant = script(*outcomes)
+        self.channel = client._core.channel = scripted_channel()
+        self.channel.open_on = None
+        self.session = Session(client, ttl=TTL)
+
+    @property
+    def requested(self) -> list[int]:
+        return [call.args[0].ID for call in self.grant.call_args_list]
+
+    @property
+    def revoked(self) -> list[int]:
+        return [call.args[0] for call in self.hub.revoke_soon.call_args_list]
+
+
+class Sink(WatchSink):
+    def __init__(self) -> None:
+        self.calls: list[object] = []
+        self.error: ClientError | None = None
+
+    def on_started(self, revision: int) -> None:
+        self.calls.append(f"started at {revision}")
+
+    def on_events(self, events) -> None:
+        self.calls.append([event.kv.mod_revision for event in events])
+
+    def on_interrupted(self) -> None:
+        self.calls.append("interrupted")
+
+    def on_resumed(self) -> None:
+        self.calls.append("resumed")
+
+    def on_failed(self, error: ClientError) -> None:
+        self.error = error
+
+    def take(self) -> list[object]:
+        calls, self.calls = self.calls, []
+        return calls
+
+
+class Server:
+    """A hub, and the server's side of its latest stream."""
+
+    def __init__(self) -> None:
+        self.channel = scripted_channel()
+        self.hub = WatchHub(self.channel, rng=fixed_random())
+        self.store = self.hub._store = Mock(spec=StoreIdentity, record=None)
+        self.store.check.return_value = StoreChange.NONE
+        self.store.is_compacted.return_value = False
+
+    @property
+    def stream(self) -> Stream:
+        return self.channel.streams[-1]
+
+    def requests(self, kind: str) -> list:
+        requests = map(rpc_pb2.WatchRequest.FromString, self.stream.sent)
+        return [getattr(request, kind) for request in requests if request.HasField(kind)]
+
+    @property
+    def creates(self) -> list[rpc_pb2.WatchCreateRequest]:
+        return self.requests("create_request")
+
+    @property
+    def cancelled_ids(self) -> list[int]:
+        return [request.watch_id for request in self.requests("cancel_request")]
+
+    async def add(self, key: bytes = b"k", start_revision: int = 0) -> Subscription:
+        subscription = self.hub.add(WatchSpec(key), Sink(), start_revision)
+        await settle()
+        return subscription
+
+    async def started(self, key: bytes = b"k") -> Subscription:
+        subscription = await self.add(key)
+        await self.respond(subscription, created=True)
+        assert subscription.sink.take() == [f"started at {REVISION}"]
+        return subscription
+
+    async def respond(self, to: Subscription | int, *revisions: int, revision: int = REVISION, **fields) -> None:
+        events = [kv_pb2.Event(kv=kv_pb2.KeyValue(mod_revision=each)) for each in revisions]
+        watch_id = to if isinstance(to, int) else to.watch_id
+        header = rpc_pb2.ResponseHeader(revision=revision)
+        await self.stream.respond(rpc_pb2.WatchResponse(header=header, watch_id=watch_id, events=events, **fields))
+
+    async def reject(self, reason: str) -> None:
+        await self.respond(-1, created=True, canceled=True, cancel_reason=reason)

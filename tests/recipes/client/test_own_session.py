@@ -11,7 +11,7 @@ from recipes import Session, SessionState
 from recipes.client import session as session_module
 from recipes.client.lease_reuse import Spare, SpareLeases
 from recipes.client.session import RecyclingSession
-from tests.recipes.client.test_session_states import GRANTED, TTL, Granting
+from tests.recipes.client.scripted import GRANTED, TTL, Granting
 from tests.support.virtual_time import START, in_virtual_time, now
 
 virtual = in_virtual_time()

@@ -10,8 +10,7 @@ import pytest
 
 from kvserver.proto import rpc_pb2
 from recipes.client.transport.stream_probe import CHECK_SECONDS, QUIET_SECONDS, SILENT_SECONDS
-from tests.recipes.client.scripted import Stream
-from tests.recipes.client.test_watch_hub import REVISION, Server
+from tests.recipes.client.scripted import REVISION, Server, Stream
 from tests.support.virtual_time import elapsed, in_virtual_time
 
 virtual = in_virtual_time()

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from recipes import Client, HotConfig
 from recipes.ctl.cli import main
-from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl
+from tests.recipes.ctl.admin.commands import SECONDS, Kvctl
 
 
 @pytest.fixture

@@ -10,15 +10,11 @@ import pytest
 
 from recipes import Client, ConfigStore, HotConfig, sync
 from recipes.config.internals import readers_of
-from tests.recipes.config.test_status import Declare, Settings, _short_delays, declare, kinds, shows
+from tests.recipes.config.readers import Declare, Settings, _short_delays, declare, kinds, shows
+from tests.recipes.config.samples import resize
 from tests.support.waiting import eventually
 
 __all__ = ["_short_delays", "declare"]
-
-
-def resize(old: int | None, new: int) -> None:
-    if new == 13:
-        raise ConnectionError("with the password s3cret")
 
 
 @pytest.mark.asyncio

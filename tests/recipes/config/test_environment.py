@@ -10,7 +10,7 @@ from pydantic import BaseModel, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from recipes import Client, ConfigInvalidError, HotConfig
-from tests.recipes.ctl.admin.test_admin import SECONDS
+from tests.recipes.ctl.admin.commands import SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio

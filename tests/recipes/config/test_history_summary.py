@@ -10,8 +10,8 @@ from recipes import Client, ConfigStore
 from recipes.client.transport.channel import Channel
 from recipes.config.documents.history import Action, ConfigVersion, encode_entry
 from tests.recipes.config.commands import config, store_schemas
-from tests.recipes.config.test_status import Settings
-from tests.recipes.ctl.admin.test_admin import Kvctl
+from tests.recipes.config.readers import Settings
+from tests.recipes.ctl.admin.commands import Kvctl
 
 __all__ = ["config"]
 

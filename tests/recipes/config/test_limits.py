@@ -18,7 +18,8 @@ from recipes.config.json_schema.schema import examine
 from recipes.config.model.binding import Binding
 from recipes.config.secrets.redaction import Redactor
 from recipes.ctl.console.values import show
-from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
+from tests.recipes.config.samples import NESTED_ALIASES, repeated
+from tests.recipes.ctl.admin.commands import SECONDS, Kvctl, kvctl
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -26,14 +27,6 @@ pytestmark = pytest.mark.slow
 __all__ = ["kvctl"]
 
 
-def repeated(first: str, frame: str, levels: int) -> str:
-    """Return a YAML document in which each anchor holds nine aliases of the one before it."""
-    lines = [f"a{level}: &a{level} {frame % (f'*a{level - 1}, ' * 9)}" for level in range(1, levels + 1)]
-    return "\n".join([f"a0: &a0 {first}", *lines, ""])
-
-
-# These are small enough that a test fails, instead of exhausting the memory, if the limit is missing.
-NESTED_ALIASES = repeated("x", "[%s]", 5)
 NESTED_MERGES = repeated("{x: 1}", "{<<: [%s]}", 5)
 
 

@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from recipes import Client, ConfigStore, HotConfig
 from tests.recipes.config.commands import config
-from tests.recipes.ctl.admin.test_admin import Kvctl
+from tests.recipes.ctl.admin.commands import Kvctl
 
 __all__ = ["config"]
 

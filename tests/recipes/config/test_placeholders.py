@@ -7,7 +7,7 @@ from pydantic import BaseModel, SecretStr
 
 from recipes import Client
 from tests.recipes.config.commands import config, store_schemas
-from tests.recipes.ctl.admin.test_admin import Kvctl
+from tests.recipes.ctl.admin.commands import Kvctl
 
 __all__ = ["config"]
 

@@ -12,8 +12,7 @@ from recipes import Client, ConfigStore, HotConfig
 from recipes.client.txn import Put
 from recipes.ctl.inventory.configurations import Configuration, locate
 from tests.recipes.config.commands import config
-from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl
-from tests.recipes.ctl.admin.test_config import schema_of
+from tests.recipes.ctl.admin.commands import SECONDS, Kvctl, schema_of
 
 __all__ = ["config"]
 

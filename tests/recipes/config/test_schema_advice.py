@@ -29,7 +29,7 @@ from recipes.config.json_schema.schema import SchemaReport, examine
 from recipes.config.model.binding import Binding
 from recipes.config.secrets.redaction import Redactor
 from tests.recipes.config.commands import config, store_schemas
-from tests.recipes.ctl.admin.test_admin import Kvctl
+from tests.recipes.ctl.admin.commands import Kvctl
 
 __all__ = ["config"]
 

@@ -24,7 +24,7 @@ from tests.docs.guides.reader import sections
 from tests.recipes.config.commands import config
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import Pool
-from tests.recipes.ctl.admin.test_admin import Kvctl
+from tests.recipes.ctl.admin.commands import Kvctl
 from tests.support.waiting import SECONDS_MAX, eventually
 from tests.tools.pages import REFERENCE
 

@@ -8,12 +8,10 @@ import logging
 import os
 import shutil
 import socket
-from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import pytest
-from pydantic import BaseModel, Field, field_validator
+from pydantic import BaseModel, field_validator
 from pydantic_settings import BaseSettings
 
 from kvserver.proto import rpc_pb2
@@ -23,56 +21,16 @@ from recipes.config.internals import readers_of
 from recipes.config.keys import readers_prefix
 from recipes.config.reporting.status import Progress, encode_record, read_reports
 from recipes.ctl.inventory.permissions import permissions
-from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
+from tests.recipes.config.readers import Declare, Settings, Strict, _short_delays, declare, kinds, shows
+from tests.recipes.ctl.admin.commands import SECONDS, Kvctl, kvctl
 from tests.recipes.leases import revoke_unannounced
 from tests.support.interceptor import Request, intercept
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
-__all__ = ["kvctl"]
+__all__ = ["_short_delays", "declare", "kvctl"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
-
-Declare = Callable[..., tuple[Service, Any]]
-
-
-class Settings(BaseModel):
-    size: int = Field(4, le=100)
-    debug: bool = False
-
-
-class Strict(Settings):
-    size: int = Field(4, le=10)
-    retired: bool = False
-
-
-@pytest.fixture(autouse=True)
-def _short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reader_record, "DELAY_SECONDS_MIN", 0.01)
-    monkeypatch.setattr("recipes._core.rejected_watch.RETRY_SECONDS", 0.05)
-    monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", SECONDS)
-
-
-@pytest.fixture
-def declare(endpoint: str, namespace: str) -> Declare:
-    def make(name: str, default: BaseModel, **options: Any) -> tuple[Service, Any]:
-        svc = Service(name, endpoints=endpoint, namespace=namespace)
-        return svc, svc.config("c", type(default), default=default, **options)
-
-    return make
-
-
-async def shows(kv: Client, *expected: tuple[str, int, str]) -> None:
-    async def matches() -> bool:
-        return (
-            tuple((one.service, one.version, one.state) for one in await readers_of(ConfigStore(kv, "c"))) == expected
-        )
-
-    await eventually(matches)
-
-
-def kinds(svc: Service) -> list[str]:
-    return [problem.kind for problem in svc.health().problems]
 
 
 async def test_status_names_the_service_that_rejected_a_version(kv: Client, declare: Declare, kvctl: Kvctl) -> None:

@@ -21,8 +21,7 @@ from recipes.config.json_schema.editing import parse_value
 from recipes.config.json_schema.field_names import path_of
 from recipes.config.json_schema.schema import problems, rules_at
 from recipes.config.model.binding import Binding, raw_of, to_plain
-from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
-from tests.recipes.ctl.admin.test_config import schema_of
+from tests.recipes.ctl.admin.commands import SECONDS, Kvctl, kvctl, schema_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 

@@ -11,7 +11,7 @@ from pydantic import AliasChoices, BaseModel, Field, SecretStr
 
 from recipes import Client, ConfigInvalidError, ConfigStore, Flag, HotConfig
 from tests.recipes.config.commands import config, store_schemas
-from tests.recipes.ctl.admin.test_admin import Kvctl
+from tests.recipes.ctl.admin.commands import Kvctl
 
 __all__ = ["config"]
 

@@ -14,8 +14,8 @@ import pytest
 
 from tests.compatibility.differential.clusters import ClusterSide
 from tests.compatibility.differential.harness import comparable_table
+from tests.recipes.ctl.etcdctl_scripts import SCRIPTS
 from tests.recipes.ctl.genuine import Target, Twin
-from tests.recipes.ctl.test_etcdctl_compatibility import SCRIPTS
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import OLD, newest
 

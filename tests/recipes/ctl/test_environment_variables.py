@@ -6,7 +6,7 @@ import pytest
 
 from recipes.ctl.command_tree import build
 from recipes.ctl.core import two_clusters
-from tests.recipes.ctl.test_safe_defaults import KEYS, Store, server, store
+from tests.recipes.ctl.sample_store import KEYS, Store, server, store
 
 __all__ = ["server", "store"]
 

@@ -23,6 +23,7 @@ from recipes.discovery import health_check
 from recipes.discovery.network_check import ProbeFailedError
 from recipes.testing import EmbeddedNode
 from tests.recipes.discovery.both_apis import both_apis, entered
+from tests.recipes.discovery.virtual_hosts import virtual_hosts
 from tests.support.certificates import TestAuthority
 from tests.support.waiting import eventually
 
@@ -265,25 +266,6 @@ async def test_advice_for_an_address_without_a_port_works(node: EmbeddedNode, kv
     workers = recipes.Group(kv, "workers")
     async with workers.join("myhost"), workers.view() as view:
         assert [member.id for member in view.members] == ["myhost"]
-
-
-@asynccontextmanager
-async def virtual_hosts(tls: ssl.SSLContext | None = None, **statuses: int) -> AsyncIterator[tuple[str, list[str]]]:
-    """Serve one status for the host ``web``, and one for the ``address``; 0 closes the connection.
-
-    Yields:
-        The address, and the hosts that were requested.
-    """
-    hosts = []
-
-    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        hosts.append("web" if b"Host: web\r\n" in await reader.readuntil(b"\r\n\r\n") else "address")
-        if status := statuses[hosts[-1]]:
-            writer.write(b"HTTP/1.1 %d Status\r\nContent-Length: 0\r\n\r\n" % status)
-        writer.close()
-
-    async with await asyncio.start_server(respond, "127.0.0.1", ssl=tls) as server:
-        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}", hosts
 
 
 @pytest.mark.parametrize(

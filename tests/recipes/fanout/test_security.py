@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from recipes import ClientError
-from tests.recipes.ctl.inventory.test_commands import kvctl
+from tests.recipes.ctl.inventory.commands import kvctl
 from tests.recipes.fanout.sites import Group, Named, Peer, Room, Site
 from tests.support.certificates import TestAuthority
 from tests.support.etcd import GenuineEtcd

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -14,6 +14,7 @@ from recipes import Client, Cron, Job, Put, Queue, Topic, Work
 from recipes._core.handlers.crash_isolation import Suspicion, process_isolation
 from recipes.jobs.queue.cancel import cancel_job
 from recipes.testing import expire_session
+from tests.recipes.jobs.queue_workers import another_job, crash
 from tests.recipes.leases import revoke_all
 from tests.support.waiting import eventually
 
@@ -40,13 +41,6 @@ with Client(sys.argv[1], namespace=sys.argv[2], timeout=60) as kv:
         threading.Thread(target=queue.run, args=(handle,), kwargs={"concurrency": 3, "ttl": 60}).start()
     threading.Event().wait()
 """
-
-
-async def crash(queue: Queue, count: int) -> None:
-    """Have a consumer die with the next items."""
-    async with queue.consumer() as jobs:
-        taken = [await jobs.claim(timeout=SECONDS) for _ in range(count)]
-        await expire_session(taken[0].session)
 
 
 @pytest.mark.processes
@@ -103,15 +97,6 @@ async def running(recipe, handler, **options):
     finally:
         recipe.stop()
         await worker
-
-
-@contextmanager
-def another_job(suspicion: Suspicion):
-    assert process_isolation().enter(suspicion, print)
-    try:
-        yield
-    finally:
-        process_isolation().leave(suspicion)
 
 
 async def holds_claims(queue: Queue, count: int) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import AsyncExitStack
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import pytest
 import pytest_asyncio
@@ -18,53 +18,15 @@ from recipes.jobs.cron.active_runs import RECENT_RUNS, ActiveRuns, Run
 from recipes.jobs.cron.missed_runs import MissedRuns
 from recipes.jobs.cron.schedule import time_text
 from recipes.jobs.cron.workers import Worker
-from tests.recipes.jobs.test_cron import clock
+from tests.recipes.jobs.cron_claims import DUE, LATEST, RecordingWorker, claim, day, history, record, store
+from tests.recipes.jobs.cron_machines import clock
 
 __all__ = ["clock"]
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
-DUE = datetime(2026, 1, 20, 3, tzinfo=UTC)
 LATE = timedelta(seconds=60)
-LATEST = "fires.last/report"
 MISSED = "- - missed"
-
-
-def day(offset):
-    return time_text(DUE + timedelta(days=offset))
-
-
-def record(offset):
-    return f"fires/report/{day(offset)}"
-
-
-def claim(offset):
-    return f"fires.claims/report/{day(offset)}"
-
-
-class RecordingWorker(Worker):
-    """Records what it is asked to do. Without a free slot, ``gets_slot`` says whether its wait for one succeeds."""
-
-    def __init__(self, overlap=None, *, has_slot=True, gets_slot=False):
-        super().__init__(overlap)
-        self.has_slot = has_slot
-        self.gets_slot = gets_slot
-        self.calls = []
-
-    def stepped_in(self):
-        self.calls.append("stepped in")
-
-    def try_reserve_slot(self, suspicion):
-        self.calls.append(suspicion)
-        return self.has_slot
-
-    async def wait_for_slot(self, seconds, closed, suspicion):
-        self.calls.append(f"waited {seconds:g} s")
-        self.has_slot = self.gets_slot
-        return self.gets_slot
-
-    def cancel_reservation(self):
-        self.calls.append("cancelled")
 
 
 @pytest.fixture(autouse=True)
@@ -107,15 +69,6 @@ def once_before(monkeypatch):
         monkeypatch.setattr(owner, name, interrupted)
 
     return once_before
-
-
-async def store(kv, values):
-    for key, value in values.items():
-        await kv.put(key, value)
-
-
-async def history(kv):
-    return {item.key: item.text for item in await kv.range("fires/report/", prefix=True)}
 
 
 async def unreachable():

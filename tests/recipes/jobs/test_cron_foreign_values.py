@@ -13,7 +13,7 @@ from recipes.jobs.cron.keys import declarations_prefix, workers_prefix
 from recipes.jobs.cron.run_report import RunError, RunReport
 from recipes.jobs.cron.schedule import Every
 from recipes.jobs.cron.schedule_change import ScheduleChange
-from tests.recipes.jobs.test_cron_claims import DUE, LATEST, day
+from tests.recipes.jobs.cron_claims import DUE, LATEST, day
 
 DECLARATION = JobDeclaration(60, "UTC", 30.0, "skip", 1000.0)
 REPORT = RunReport("2026-01-20T03:00:00Z", 3, "the output", interrupted=True)

@@ -19,8 +19,8 @@ from recipes.jobs.cron.manual_runs import ManualRuns
 from recipes.jobs.cron.schedule import manual_time_text
 from recipes.jobs.cron.trigger import SPARE_SECONDS, request_run
 from recipes.jobs.cron.workers import Idle, Worker
-from tests.recipes.jobs.test_cron import Clock
-from tests.recipes.jobs.test_cron_claims import DUE, LATEST, RecordingWorker, claim, day, history, record
+from tests.recipes.jobs.cron_claims import DUE, LATEST, RecordingWorker, claim, day, history, record
+from tests.recipes.jobs.cron_machines import Clock
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX
 

@@ -11,8 +11,8 @@ from recipes import Cron
 from recipes.jobs.cron.active_runs import TRIES_MAX, ActiveRuns, Run, recent_crashes
 from recipes.jobs.cron.run_report import RunError
 from recipes.jobs.cron.workers import Worker
-from tests.recipes.jobs.test_cron import clock
-from tests.recipes.jobs.test_cron_claims import claim, day, history, record, store
+from tests.recipes.jobs.cron_claims import claim, day, history, record, store
+from tests.recipes.jobs.cron_machines import clock
 
 __all__ = ["clock"]
 

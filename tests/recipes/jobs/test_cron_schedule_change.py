@@ -10,8 +10,7 @@ import pytest
 from recipes import Client, Cron, Put
 from recipes.jobs.cron.schedule import CronExpression
 from recipes.jobs.cron.schedule_change import ScheduleChange
-from tests.recipes.jobs.test_cron import Clock, clock
-from tests.recipes.jobs.test_cron_records import NIGHTLY, cron_messages, day, states
+from tests.recipes.jobs.cron_machines import NIGHTLY, Clock, clock, cron_messages, day, states
 from tests.support.waiting import eventually
 
 __all__ = ["clock"]

@@ -18,7 +18,7 @@ from recipes.jobs.cron.changes import wait_for_change
 from recipes.jobs.cron.cron import SPREAD_SECONDS
 from recipes.jobs.cron.worker_list import WorkerList
 from recipes.jobs.cron.workers import Worker
-from tests.recipes.jobs.test_cron import clock
+from tests.recipes.jobs.cron_machines import clock
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 

@@ -23,8 +23,7 @@ from recipes.errors import NO_SPACE_TEXT
 from recipes.jobs.cron import worker_list, workers
 from recipes.jobs.cron.cron import run_on_host
 from recipes.jobs.cron.worker_list import ON_DUTY, WINDOW_KEYS, WorkerList
-from tests.recipes.jobs.test_cron import Clock, clock
-from tests.recipes.jobs.test_cron_records import NIGHTLY, day, no_keys, states
+from tests.recipes.jobs.cron_machines import NIGHTLY, Clock, clock, day, no_keys, states
 from tests.recipes.leases import revoke_unannounced
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually

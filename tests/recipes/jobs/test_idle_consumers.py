@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -17,7 +16,7 @@ from recipes.jobs.queue.consuming.watcher import QueueWatcher
 from recipes.locks import contender
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect
-from tests.recipes.jobs.test_queue import in_line
+from tests.recipes.jobs.queue_waits import in_line, running
 from tests.recipes.lock_costs import Costs
 from tests.support.etcd import OLD, GenuineEtcd
 from tests.support.interceptor import Requests
@@ -31,16 +30,6 @@ TTL = 600
 @pytest.fixture(autouse=True)
 def _short_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idle_consumers, "STALL_SECONDS", 0.01)
-
-
-@asynccontextmanager
-async def running(work: Awaitable[object]) -> AsyncIterator[asyncio.Future[object]]:
-    task = asyncio.ensure_future(work)
-    try:
-        yield task
-    finally:
-        task.cancel()
-        await asyncio.wait({task})
 
 
 async def add_stalled(stack: AsyncExitStack, kv: Client, count: int) -> list[Session]:

@@ -15,8 +15,7 @@ from recipes.client.transport.channel import Channel
 from recipes.jobs.queue.producing import group_commit
 from recipes.testing import compact
 from tests.recipes.conftest import Connect
-from tests.recipes.jobs.test_put_once import take_all
-from tests.recipes.jobs.test_queue_load import Meter, meter
+from tests.recipes.jobs.queue_workers import Meter, meter, take_all
 from tests.recipes.unreliable import Deliver, lose_response
 
 __all__ = ["meter"]

@@ -8,19 +8,13 @@ from recipes import Client, OutcomeUnknownError, Queue, Work
 from recipes.errors import DeadlineExceededError
 from recipes.jobs.queue.producing.key_history import key_existed
 from recipes.testing import compact
+from tests.recipes.jobs.queue_workers import take_all
 from tests.recipes.unreliable import Deliver, lose_response
 from tests.support.interceptor import Requests
 
 pytestmark = pytest.mark.asyncio
 
 SECONDS = 60
-
-
-async def take_all(queue: Queue) -> list[str]:
-    taken = []
-    while (item := await queue.pop()) is not None:
-        taken.append(item.text)
-    return taken
 
 
 @pytest.mark.parametrize("name", [None, "order-7"])

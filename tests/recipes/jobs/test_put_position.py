@@ -9,8 +9,7 @@ from recipes.jobs.queue.producing import group_commit
 from recipes.jobs.queue.status import read_status
 from recipes.testing import compact, drop_connection
 from tests.recipes.conftest import Connect
-from tests.recipes.jobs.test_put_once import take_all
-from tests.recipes.jobs.test_queue_load import Meter, meter
+from tests.recipes.jobs.queue_workers import Meter, meter, take_all
 from tests.recipes.leases import revoke_all
 from tests.recipes.unreliable import Deliver, lose_response
 

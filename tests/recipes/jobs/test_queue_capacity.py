@@ -8,8 +8,8 @@ from contextlib import suppress
 import pytest
 
 from recipes import Client, Queue, QueueFullError, Work
-from tests.recipes.ctl.inventory.test_commands import kvctl
-from tests.recipes.jobs.test_queue_load import Meter, meter
+from tests.recipes.ctl.inventory.commands import kvctl
+from tests.recipes.jobs.queue_workers import Meter, meter
 from tests.recipes.unreliable import lose_response
 
 __all__ = ["meter"]

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from recipes import Client, InUseError, Job, Lock, Queue, SessionLostError, Work, WorkJob
-from tests.recipes.ctl.inventory.test_commands import kvctl
+from tests.recipes.ctl.inventory.commands import kvctl
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]

@@ -10,8 +10,8 @@ import pytest
 from recipes import Client, Job, Put, Queue, Session
 from recipes.jobs.queue import delayed_items
 from recipes.jobs.queue.consuming import idle_consumers
-from tests.recipes.jobs.test_queue import Clock, clock, in_line
-from tests.recipes.jobs.test_queue_load import Meter, fill, meter, working
+from tests.recipes.jobs.queue_waits import Clock, clock, in_line
+from tests.recipes.jobs.queue_workers import Meter, fill, meter, working
 from tests.support.waiting import eventually
 
 __all__ = ["clock", "meter"]

@@ -12,7 +12,7 @@ from recipes.jobs.queue.consuming import watcher
 from recipes.jobs.queue.consuming.watcher import QueueWatcher
 from recipes.jobs.queue.ready_order import ReadyOrder
 from recipes.jobs.queue.store import ItemPosition
-from tests.recipes.jobs.test_queue import clock
+from tests.recipes.jobs.queue_waits import clock
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX
 

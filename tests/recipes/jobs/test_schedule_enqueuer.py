@@ -20,8 +20,8 @@ from recipes.jobs.schedules.enqueuer import CLOCK_CHECK_INTERVAL, TURN_SECONDS, 
 from recipes.jobs.schedules.record import Definition, ScheduleRecord
 from recipes.jobs.schedules.scheduler import Scheduler
 from recipes.jobs.schedules.store import ScheduleStore
-from tests.recipes.jobs.test_cron import Clock
-from tests.recipes.service.test_task_schedules import LEAP_DAY, LONG_AGO, queued, store_overdue
+from tests.recipes.jobs.cron_machines import Clock
+from tests.recipes.service.overdue_schedules import LEAP_DAY, LONG_AGO, queued, store_overdue
 from tests.recipes.unreliable import lose_response
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually

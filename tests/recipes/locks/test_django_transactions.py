@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 
 from recipes.testing import EmbeddedNode
-from tests.recipes.outbox.test_django import PLUGINS
+from tests.recipes.outbox.nested_pytest import PLUGINS
 from tests.support.databases import PostgreSQL
 from tests.support.processes import free_port
 from tests.support.suites import in_release

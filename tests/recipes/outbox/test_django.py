@@ -9,13 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.recipes.outbox.nested_pytest import PLUGINS
+
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).resolve().parent
-
-
-PLUGINS = ["-ppytest_asyncio.plugin", "-ppytest_timeout", "-pno:cacheprovider"]
-"""Only those that the configuration names. Importing the others would take longer than the tests."""
 
 
 def run_contract(node, url: str, *options: str) -> None:

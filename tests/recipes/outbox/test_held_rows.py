@@ -14,16 +14,12 @@ from recipes.integrations._outbox.held_rows import (
     ForeignRowError,
     HeldRows,
 )
-from recipes.integrations._outbox.rows import Envelope, Row
 from tests.recipes.outbox.manual_clock import ManualClock
+from tests.recipes.outbox.samples import row
 
 DENIED = ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
 TOO_LARGE = ClientError(Code.INVALID_ARGUMENT, RequestTooLargeError.message)
 DAMAGED = ValueError("its envelope is damaged")
-
-
-def row(seq: int, lane: str = "", name: str = "orders", kind: str = "topic") -> Row:
-    return Row(str(seq), name, lane or str(seq), Envelope(kind, name, "", {}).encode(), b"", 0, 0, seq)
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from recipes.integrations._outbox.inbox import EXPIRY_INTERVAL_SECONDS, EXPIRY_P
 from recipes.integrations.sqlalchemy import Inbox
 from recipes.sync import Queue, Topic
 from tests.recipes.outbox.manual_clock import ManualClock
-from tests.recipes.outbox.test_outbox import delivered
+from tests.recipes.outbox.samples import delivered
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_checks")]
 

@@ -21,8 +21,8 @@ from recipes.integrations.sqlalchemy import Outbox
 from recipes.sync import Delivery, Election, Topic
 from recipes.sync.bridge import run
 from recipes.testing.plugin import kv_env, kv_service  # noqa: F401
+from tests.recipes.ctl.inventory.commands import kvctl
 from tests.recipes.ctl.inventory.guarded_cluster import cluster  # noqa: F401
-from tests.recipes.ctl.inventory.test_commands import kvctl
 from tests.recipes.pubsub.small_topics import CAPACITY, payload, shrink_topics
 from tests.support.etcd import OLD, newest
 from tests.support.processes import NodeProcess

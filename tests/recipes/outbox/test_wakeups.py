@@ -11,7 +11,7 @@ from recipes.errors import UnavailableError
 from recipes.integrations._outbox import monitor, outbox, relay
 from recipes.sync.bridge import run
 from tests.recipes.outbox.manual_clock import ManualClock
-from tests.recipes.runtime.test_forking import in_child
+from tests.recipes.runtime.forked_child import in_child
 from tests.support.platforms import needs_fork
 from tests.support.waiting import run_ready_tasks
 

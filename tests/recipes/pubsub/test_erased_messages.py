@@ -6,7 +6,7 @@ import pytest
 
 from recipes import Client, Topic
 from tests.recipes.pubsub.groups import KEYS
-from tests.recipes.test_restore import erased_topics
+from tests.recipes.pubsub.reading import erased_topics
 
 pytestmark = pytest.mark.asyncio
 

@@ -11,7 +11,7 @@ import pytest
 from recipes import Client, Resync, Topic
 from recipes.pubsub import shared_watch
 from recipes.testing import compact, drop_connection
-from tests.recipes.pubsub.test_topic import SECONDS, texts
+from tests.recipes.pubsub.reading import SECONDS, texts
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio

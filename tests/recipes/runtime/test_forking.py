@@ -2,35 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import traceback
-from collections.abc import Callable
-
 import pytest
 
 from recipes import ForkedError
 from recipes._runtime.event_loops.forking import Origin, after_fork_hooks, is_fork_noticed_late, register_after_fork
+from tests.recipes.runtime.forked_child import in_child
 from tests.support.platforms import needs_fork
-
-
-def in_child(check: Callable[[], None]) -> None:
-    """Run a check in a forked child, and fail if it fails."""
-    reader, writer = os.pipe()
-    pid = os.fork()
-    if pid == 0:
-        text = ""
-        try:
-            check()
-        except BaseException:
-            text = traceback.format_exc()
-        finally:
-            os.write(writer, text.encode())
-            os._exit(0)
-    os.close(writer)
-    with open(reader, encoding="utf-8") as file:
-        failure = file.read()
-    os.waitpid(pid, 0)
-    assert not failure, failure
 
 
 @needs_fork

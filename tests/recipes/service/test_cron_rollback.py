@@ -11,8 +11,8 @@ import pytest
 from kvserver.errors import Code
 from recipes import Client, ClientError, Service
 from recipes.jobs.cron.former_names import FormerNames
-from tests.recipes.ctl.inventory.test_commands import kvctl
-from tests.recipes.jobs.test_cron import Clock, clock
+from tests.recipes.ctl.inventory.commands import kvctl
+from tests.recipes.jobs.cron_machines import Clock, clock
 from tests.support.waiting import eventually
 
 __all__ = ["clock"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -21,10 +20,11 @@ from recipes.jobs.queue.store import Origin
 from recipes.jobs.schedules import enqueuer
 from recipes.jobs.schedules import store as store_module
 from recipes.jobs.schedules.enqueuer import BATCH_SCHEDULES, Enqueuer
-from recipes.jobs.schedules.record import Definition, ScheduleRecord
+from recipes.jobs.schedules.record import Definition
 from recipes.jobs.schedules.store import ITEM_BYTES_MAX, ScheduleStore
 from recipes.testing.plugin import kv_env, kv_service
-from tests.recipes.jobs.test_cron import Clock
+from tests.recipes.jobs.cron_machines import Clock
+from tests.recipes.service.overdue_schedules import LEAP_DAY, queued, store_overdue
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually
 
@@ -32,10 +32,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 __all__ = ["kv_env", "kv_service"]
 
-LEAP_DAY = "0 3 29 2 *"
-"""Has one time in four years, so a test sees only the call that it has made due."""
 
-LONG_AGO = datetime(2016, 2, 29, 3, tzinfo=UTC)
 BASE = "queues.schedules/sync/"
 SCHEDULERS = "services.schedulers/shop/"
 
@@ -57,13 +54,6 @@ def make(kv, endpoint, namespace, monkeypatch) -> Callable[..., tuple[Service, A
     return make
 
 
-async def store_overdue(kv: Client, *users: int, zone: str = "UTC", note: str = "") -> None:
-    store = ScheduleStore(kv, "sync")
-    for user in users:
-        record = ScheduleRecord(Definition(LEAP_DAY, zone, json.dumps({"user": user, "note": note})), LONG_AGO)
-        await kv.txn(then=store.replacing(f"user-{user}", record, []))
-
-
 @asynccontextmanager
 async def enqueuers(kv: Client, count: int = 1, max_items: int | None = None) -> AsyncIterator[None]:
     """Run enqueuers that all believe that they are first. No worker takes their calls."""
@@ -76,10 +66,6 @@ async def enqueuers(kv: Client, count: int = 1, max_items: int | None = None) ->
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
-
-
-async def queued(kv: Client) -> list[int]:
-    return sorted(item.json()["user"] for item in await kv.range("queues/sync/ready/", prefix=True))
 
 
 async def overdue(kv: Client) -> list[str]:

@@ -9,7 +9,7 @@ import pytest
 
 from recipes import Client, Service
 from recipes.service.tasks import unserved_tasks
-from tests.recipes.ctl.admin.test_admin import Kvctl, kvctl
+from tests.recipes.ctl.admin.commands import Kvctl, kvctl
 from tests.support.waiting import SECONDS_MAX, eventually
 
 __all__ = ["kvctl"]

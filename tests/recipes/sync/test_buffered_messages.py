@@ -10,7 +10,7 @@ from itertools import islice, repeat
 import pytest
 
 from recipes.sync import Topic
-from tests.recipes.sync.test_local_reads import blocked_loop
+from tests.recipes.sync.loop_thread import blocked_loop
 from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.one_server_suffices

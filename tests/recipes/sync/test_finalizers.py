@@ -13,8 +13,8 @@ from recipes import sync
 from recipes._runtime.event_loops.background import background_loop, lease_loop
 from recipes._runtime.loggers import get_logger
 from recipes.discovery.routing.resolver import Resolver
-from tests.recipes.sync.test_generator_exit import call_on
-from tests.recipes.sync.test_interrupts import TTL, leased
+from tests.recipes.sync.blocks import TTL, leased
+from tests.recipes.sync.loop_thread import call_on
 from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = pytest.mark.slow

@@ -13,8 +13,8 @@ import recipes
 from recipes import sync
 from recipes._core.blocking import blocking_block, dropped_generators
 from recipes._runtime.event_loops.background import background_loop, lease_loop
-from recipes._runtime.event_loops.cross_thread import run_blocking
-from tests.recipes.sync.test_interrupts import BLOCKS, TTL, leased
+from tests.recipes.sync.blocks import BLOCKS, TTL, leased
+from tests.recipes.sync.loop_thread import call_on
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
 pytestmark = pytest.mark.slow
@@ -65,13 +65,6 @@ def acquire_and_release(lock):
         yield
     finally:
         lock.release()
-
-
-def call_on(loop, function):
-    async def call():
-        function()
-
-    run_blocking(call(), loop, SECONDS_MAX)
 
 
 HOLDS = [*BLOCKS, "permit", "registration", "job", "blocking service", "async service"]

@@ -20,13 +20,11 @@ from recipes.sync.bridge import run
 from recipes.testing import EmbeddedNode
 from tests.recipes.cancellation import CancelAt, Moment
 from tests.recipes.leases import in_use
+from tests.recipes.sync.blocks import BLOCKS, TTL, leased
 from tests.recipes.sync.interrupt_points import Interrupt, each_point, ignores_unstarted_coroutines
 from tests.support.waiting import eventually, until
 
 pytestmark = [ignores_unstarted_coroutines, pytest.mark.filterwarnings("ignore:.*dropped without being opened")]
-
-TTL = 600
-"""Longer than any wait, so that expiry hides no leak."""
 
 
 @pytest.fixture
@@ -37,23 +35,9 @@ def kv(node: EmbeddedNode, namespace: str) -> Iterator[Client]:
         until(lambda: not in_use(client.leases()) - before, "a lease is still renewed")
 
 
-def leased(kv: Client) -> list[str]:
-    return [item.key for item in kv.range("", prefix=True) if item.lease_id]
-
-
 def enter_and_leave(manager: AbstractContextManager[object]) -> None:
     with manager:
         pass
-
-
-BLOCKS: dict[str, Callable[[Client], Any]] = {
-    "lock": lambda kv: sync.Lock(kv, "x", ttl=TTL),
-    "write lock": lambda kv: sync.RWLock(kv, "x", ttl=TTL).write_lock(),
-    "multi-lock": lambda kv: sync.MultiLock(kv, ["x", "y"], ttl=TTL),
-    "election": lambda kv: sync.Election(kv, "x", ttl=TTL).lead(),
-    "session": lambda kv: sync.Session(kv, ttl=TTL),
-    "membership": lambda kv: sync.Group(kv, "x").join("me", ttl=TTL),
-}
 
 
 @pytest.mark.slow

@@ -6,8 +6,7 @@ import inspect
 import logging
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pkgutil import resolve_name
 from typing import Any
 
@@ -15,10 +14,10 @@ import pytest
 from pydantic import BaseModel
 
 from recipes import Ejection, Flag, Put, sync
-from recipes._runtime.event_loops.background import background_loop
 from recipes.client.txn import Delete
 from recipes.sync.bridge import call
 from recipes.sync.proxy_table import PROXIED
+from tests.recipes.sync.loop_thread import blocked_loop
 from tests.support.waiting import until
 
 SECONDS = 30
@@ -27,24 +26,6 @@ SECONDS = 30
 class Settings(BaseModel):
     label: str = "v0"
     checkout: Flag = Flag(True)
-
-
-@contextmanager
-def blocked_loop() -> Iterator[None]:
-    blocked, released, expired = threading.Event(), threading.Event(), threading.Event()
-
-    def block() -> None:
-        blocked.set()
-        if not released.wait(SECONDS):
-            expired.set()
-
-    background_loop().call_soon_threadsafe(block)
-    try:
-        assert blocked.wait(SECONDS)
-        yield
-    finally:
-        released.set()
-    assert not expired.is_set(), "a read waited for the loop"
 
 
 def properties(kind: type) -> set[property]:

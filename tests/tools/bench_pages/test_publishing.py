@@ -7,7 +7,7 @@ import pytest
 from tests.bench.cases import CLUSTER, SIX
 from tests.bench.workloads.rates import QUEUE_1
 from tests.tools.bench_pages import pages, summaries
-from tests.tools.bench_pages.test_pages import FACTS, run_of
+from tests.tools.bench_pages.sample_runs import FACTS, run_of
 
 pytestmark = pytest.mark.slow
 

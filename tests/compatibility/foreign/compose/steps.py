@@ -7,7 +7,7 @@ import re
 from tests.compatibility.foreign.containers.host import Host, Steps, voters_in
 from tests.compatibility.foreign.control_plane.api import attempts
 from tests.docs.guides.reader import blocks
-from tests.kvserver.test_deployment import CONTAINERFILE, DEPLOY
+from tests.kvserver.deployment_files import CONTAINERFILE, DEPLOY
 
 COMPOSE = "docker compose -f examples/deploy/compose.yaml"
 PORTS = {"node1": 2379, "node2": 22379, "node3": 32379}

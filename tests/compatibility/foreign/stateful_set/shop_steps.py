@@ -12,7 +12,7 @@ from tests.compatibility.foreign.containers.host import Host, Steps
 from tests.compatibility.foreign.containers.shop import await_receipt, check_statement, place_order
 from tests.compatibility.foreign.control_plane.api import attempts
 from tests.docs.guides.reader import blocks
-from tests.kvserver.test_deployment import ROOT
+from tests.kvserver.deployment_files import ROOT
 
 MANIFEST = (ROOT / "examples/project/kubernetes.yaml").read_text()
 REPOSITORY = "registry.example.com/shop"

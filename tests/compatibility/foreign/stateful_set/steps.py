@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.compatibility.foreign.containers.host import Host, Steps, voters_in
 from tests.compatibility.foreign.control_plane.api import attempts
 from tests.docs.guides.reader import blocks
-from tests.kvserver.test_deployment import DEPLOY
+from tests.kvserver.deployment_files import DEPLOY
 
 MANIFEST = (DEPLOY / "kubernetes.yaml").read_text()
 IMAGE = re.findall(r"image: (.*)", MANIFEST)[0]

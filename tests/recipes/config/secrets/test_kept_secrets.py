@@ -9,7 +9,7 @@ from pydantic import BaseModel, SecretStr
 from recipes import Client, ConfigInvalidError, ConfigStore, HotConfig
 from recipes.config.secrets.kept_secrets import keep_secrets
 from tests.recipes.config.commands import config, store_schemas
-from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl
+from tests.recipes.ctl.admin.commands import SECONDS, Kvctl
 
 __all__ = ["config"]
 

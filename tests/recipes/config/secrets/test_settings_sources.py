@@ -28,7 +28,7 @@ from recipes.config.secrets.settings_sources import (
 )
 from tests.recipes.config.commands import config
 from tests.recipes.config.network import problems_of
-from tests.recipes.ctl.admin.test_admin import Kvctl
+from tests.recipes.ctl.admin.commands import Kvctl
 from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 

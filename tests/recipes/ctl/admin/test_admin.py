@@ -38,28 +38,13 @@ from recipes.ctl.operations import instance_status
 from recipes.jobs.queue.keys import DEAD, DELAYED
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX
 from recipes.pubsub.consumer_group.offsets import ShardProgress
+from tests.recipes.ctl.admin.commands import SECONDS, Kvctl, kvctl
 from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
+__all__ = ["kvctl"]
+
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
-
-SECONDS = 60
-
-Kvctl = Callable[..., Awaitable[str]]
-
-
-@pytest.fixture
-def kvctl(endpoint: str, namespace: str) -> Kvctl:
-    """Runs kvctl in the test's namespace; answers what it printed, or its error."""
-
-    async def run(*arguments: str, stdin: str = "", code: int = 0) -> str:
-        out, err = io.BytesIO(), io.BytesIO()
-        command = [*arguments, "--endpoints", endpoint, "--namespace", namespace, "--command-timeout", f"{SECONDS}s"]
-        ended = await asyncio.to_thread(main, command, io.BytesIO(stdin.encode()), out, err, {})
-        assert ended == code, err.getvalue().decode()
-        return (err if code else out).getvalue().decode()
-
-    return run
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ import pytest
 import recipes
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.ctl.command_tree import build
-from tests.recipes.ctl.admin.test_advised_commands import SCENARIOS
+from tests.recipes.ctl.admin.advice_scenarios import SCENARIOS
 
 pytestmark = pytest.mark.slow
 
@@ -103,7 +103,7 @@ def calls() -> Iterator[tuple[str, str, ast.Call]]:
 def test_every_advised_command_is_run_by_a_test():
     covered = [*(site for sites in SCENARIOS.values() for site in sites), *RUN_ELSEWHERE, *NOT_RUN]
     advised = [f"{module}: {command}" for module, command, _ in calls()]
-    assert Counter(advised) == Counter(covered), "each call needs a scenario in test_advised_commands.py"
+    assert Counter(advised) == Counter(covered), "each call needs a scenario in advice_scenarios.py"
 
 
 def test_advised_command_gets_a_namespace_if_it_takes_one():

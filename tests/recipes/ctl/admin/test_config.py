@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import io
 import json
 import re
 
@@ -11,9 +9,8 @@ import pydantic
 import pytest
 
 from recipes import Client, ConfigStore, Flag, HotConfig
-from recipes.ctl.cli import main
 from tests.recipes.conftest import Connect
-from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
+from tests.recipes.ctl.admin.commands import SECONDS, Kvctl, both_outputs, kvctl, schema_of
 
 __all__ = ["kvctl"]
 
@@ -31,22 +28,6 @@ class Settings(pydantic.BaseModel):
         if size == 7:
             raise ValueError("seven is refused")
         return size
-
-
-async def schema_of(kv: Client, key: str) -> None:
-    """Wait until the program has stored its schema."""
-    now = await kv.range(f"{key}@schema")
-    if not now:
-        async with kv.watch(f"{key}@schema", start_revision=now.revision + 1) as events:
-            await events.next(SECONDS)
-
-
-async def both_outputs(*arguments: str, stdin: str = "") -> tuple[str, str]:
-    """Run kvctl, which must succeed; return what it printed, and what it complained about."""
-    out, err = io.BytesIO(), io.BytesIO()
-    ended = await asyncio.to_thread(main, list(arguments), io.BytesIO(stdin.encode()), out, err, {})
-    assert ended == 0, err.getvalue().decode()
-    return out.getvalue().decode(), err.getvalue().decode()
 
 
 @pytest.mark.parametrize("key", ["c", "c.yaml", "c.toml"])

@@ -6,7 +6,7 @@ import pytest
 
 from recipes.config.json_schema.schema import DOCUMENT_FORMAT_MARK
 from recipes.config.keys import schema_key
-from tests.recipes.ctl.admin.test_admin import kvctl
+from tests.recipes.ctl.admin.commands import kvctl
 
 __all__ = ["kvctl"]
 

@@ -18,8 +18,8 @@ from recipes.ctl.operations.cron_trigger import NotTriggeredError, trigger
 from recipes.jobs.cron.schedule import is_manual, time_text
 from recipes.jobs.schedules.record import Definition, ScheduleRecord
 from recipes.jobs.schedules.store import ScheduleStore
-from tests.recipes.ctl.admin.test_admin import Kvctl, kvctl
-from tests.recipes.ctl.inventory.test_metrics import exporting
+from tests.recipes.ctl.admin.commands import Kvctl, kvctl
+from tests.recipes.ctl.inventory.exported_metrics import exporting
 from tests.recipes.leases import revoke_all
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually

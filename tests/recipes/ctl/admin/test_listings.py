@@ -13,7 +13,7 @@ from recipes import Client, ConfigStore, Lock, Queue, Service
 from recipes.ctl.cli import main
 from recipes.ctl.command_tree import build
 from recipes.ctl.core.commands import Command
-from tests.recipes.ctl.admin.test_admin import Kvctl, kvctl  # noqa: F401
+from tests.recipes.ctl.admin.commands import Kvctl, kvctl  # noqa: F401
 from tests.support.processes import refusing_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]

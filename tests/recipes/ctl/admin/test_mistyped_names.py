@@ -6,8 +6,7 @@ import pytest
 
 from recipes import Queue
 from recipes.config.keys import schema_key
-from tests.recipes.ctl.admin.test_admin import kvctl
-from tests.recipes.ctl.admin.test_config import both_outputs
+from tests.recipes.ctl.admin.commands import both_outputs, kvctl
 
 __all__ = ["kvctl"]
 

@@ -1,8 +1,6 @@
 """``kvctl problems``, and the states that it lists. ``test_alerts_in_browser.py`` compares it with the console."""
 
 import asyncio
-import io
-import json
 import shlex
 import threading
 from types import SimpleNamespace
@@ -14,7 +12,6 @@ from pydantic import BaseModel
 from recipes import Client, ConfigStore, Message, Queue, Service, Topic
 from recipes._core import function_monitor
 from recipes._core.handlers import long_calls as _long_calls
-from recipes.ctl.cli import main
 from recipes.ctl.inventory.alerts import cluster_alerts, monitor
 from recipes.ctl.inventory.backlogs import group_state, queue_state
 from recipes.ctl.inventory.live.live_catalog import LiveCatalog
@@ -24,9 +21,9 @@ from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.losses import loss_report
 from recipes.pubsub.consumer_group.shard_state import backlog
 from recipes.testing import EmbeddedNode
-from tests.recipes.ctl.inventory.test_commands import kvctl
+from tests.recipes.ctl.admin.problem_listing import listed, on_terminal, run
 from tests.recipes.pubsub.groups import KEYS, causes
-from tests.recipes.service.test_problems import reporter_of
+from tests.recipes.service.reporters import reporter_of
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
@@ -54,16 +51,6 @@ def clock(monkeypatch):
     return clock
 
 
-async def run(endpoint, *arguments, **options):
-    return await asyncio.to_thread(kvctl, endpoint, *arguments, **options)
-
-
-async def listed(endpoint, namespace, *arguments):
-    """Return the applications' problems and the notes. Other tests share the cluster."""
-    output, notes = await run(endpoint, "problems", *arguments, "-w", "json", "--namespace", namespace)
-    return [row for row in json.loads(output) if row["subject"] != "cluster"], notes
-
-
 async def follow(endpoint, remedy):
     output, _ = await run(endpoint, *shlex.split(remedy.partition(": kvctl ")[2]))
     return output
@@ -71,14 +58,6 @@ async def follow(endpoint, remedy):
 
 async def long_calls(kv):
     return [shard.long_call for shard in (await read_layout(kv, KEYS, "billing")).shards if shard.long_call]
-
-
-async def on_terminal(endpoint, *arguments):
-    terminal = io.BytesIO()
-    terminal.isatty = lambda: True
-    command = [*arguments, "--endpoints", endpoint, "--command-timeout=60s"]
-    assert await asyncio.to_thread(main, command, io.BytesIO(), terminal, terminal, {}) == 0
-    return terminal.getvalue().decode()
 
 
 async def test_failing_task_is_listed_under_its_service_with_the_released_types(svc, kv, endpoint, namespace):

@@ -14,7 +14,7 @@ from recipes.ctl.inventory.backlogs.jobs import read_values
 from recipes.jobs.queue.keys import LAST_FAILURES
 from recipes.jobs.queue.listing import read_page
 from recipes.jobs.queue.store import QueueStore
-from tests.recipes.ctl.admin.test_admin import Kvctl, kvctl
+from tests.recipes.ctl.admin.commands import Kvctl, kvctl
 from tests.recipes.leases import revoke_all
 from tests.support.waiting import eventually
 

@@ -20,10 +20,10 @@ from recipes.discovery.keys import requested_status_key
 from recipes.errors import UnavailableError
 from recipes.jobs.schedules.record import Definition, ScheduleRecord, parse_time
 from recipes.testing import EmbeddedCluster, EmbeddedNode
-from tests.recipes.ctl.admin.test_admin import Kvctl, kvctl
+from tests.recipes.ctl.admin.commands import Kvctl, kvctl
 from tests.recipes.ctl.console.form_client import FormClient
-from tests.recipes.ctl.console.test_cluster_alerts import reading
-from tests.recipes.ctl.console.test_object_states import own_node, visitor
+from tests.recipes.ctl.console.samples import reading
+from tests.recipes.ctl.console.visitors import own_node, visitor
 from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 

@@ -31,10 +31,10 @@ from recipes.jobs.work.keys import results_prefix
 from recipes.pubsub.consumer_group.admin.steering import pause_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
-from tests.recipes.ctl.admin.test_problems import listed, on_terminal, run
-from tests.recipes.ctl.console.test_browser import _shared_browser, browser  # noqa: F401
-from tests.recipes.ctl.console.test_cluster_alerts import reading
-from tests.recipes.service.test_problems import reporter_of
+from tests.recipes.ctl.admin.problem_listing import listed, on_terminal, run
+from tests.recipes.ctl.console.browser_fixtures import _shared_browser, browser  # noqa: F401
+from tests.recipes.ctl.console.samples import reading
+from tests.recipes.service.reporters import reporter_of
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release]

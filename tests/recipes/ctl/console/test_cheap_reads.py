@@ -9,7 +9,7 @@ from recipes.ctl.console.versions import readable_revision
 from recipes.ctl.inventory.configurations import locate
 from recipes.ctl.inventory.reading.names import is_unknown_queue
 from tests.recipes.conftest import not_through_proxy
-from tests.recipes.ctl.console.test_object_states import own_node
+from tests.recipes.ctl.console.visitors import own_node
 from tests.support.interceptor import intercept
 
 __all__ = ["own_node"]

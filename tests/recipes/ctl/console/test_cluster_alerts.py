@@ -5,18 +5,10 @@ from __future__ import annotations
 import pytest
 
 from kvserver.proto.healing_pb2 import ReportResponse
-from recipes.client.cluster import Member
-from recipes.client.maintenance import MemberStatus
 from recipes.ctl.inventory.alerts.cluster_alerts import alerts
-from recipes.ctl.inventory.alerts.monitor import MemberState
+from tests.recipes.ctl.console.samples import reading
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
-
-
-def reading(number: int, leader: int | None, *, is_spare: bool = False) -> MemberState:
-    """Return a member that follows a leader; None for one that does not answer."""
-    status = None if leader is None else MemberStatus(number, leader, "3.7.4", 1, 0, 0, 1, 1, 1, is_spare, ())
-    return MemberState(Member(number, f"m{number}", (), (f"http://m{number}",), is_spare), status, 0, "", "")
 
 
 @pytest.mark.parametrize(

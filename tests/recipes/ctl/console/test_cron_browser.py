@@ -8,7 +8,7 @@ import pytest
 
 from recipes import sync
 from tests.recipes.ctl.console.browser import PHONE, Browser
-from tests.recipes.ctl.console.test_browser import _shared_browser, browser, console, url
+from tests.recipes.ctl.console.browser_fixtures import _shared_browser, browser, console, url
 from tests.support.waiting import until
 
 __all__ = ["_shared_browser", "browser", "console", "url"]

@@ -11,7 +11,7 @@ from recipes.ctl.console.server import Console
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from tests.recipes.conftest import not_through_proxy
 from tests.recipes.ctl.console.form_client import FormClient
-from tests.recipes.ctl.console.test_keys import HOSTILE
+from tests.recipes.ctl.console.samples import HOSTILE
 
 pytestmark = [
     pytest.mark.slow,

@@ -8,7 +8,7 @@ import pytest
 
 from recipes.sync import Client, ConfigStore, Service
 from tests.recipes.ctl.console.browser import Browser
-from tests.recipes.ctl.console.test_browser import _shared_browser, browser, console, store, url
+from tests.recipes.ctl.console.browser_fixtures import _shared_browser, browser, console, store, url
 from tests.support.waiting import until
 
 __all__ = ["_shared_browser", "browser", "console", "store", "url"]

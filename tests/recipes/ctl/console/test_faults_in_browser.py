@@ -8,8 +8,8 @@ import pytest
 
 from recipes.sync import Client, ConfigStore
 from recipes.testing import EmbeddedCluster
-from tests.recipes.ctl.console.browser import Browser
-from tests.recipes.ctl.console.test_browser import _shared_browser, browser, console, running_console, store, url
+from tests.recipes.ctl.console.browser import Browser, running_console
+from tests.recipes.ctl.console.browser_fixtures import _shared_browser, browser, console, store, url
 from tests.support.processes import NodeProcess
 
 __all__ = ["_shared_browser", "browser", "console", "store", "url"]

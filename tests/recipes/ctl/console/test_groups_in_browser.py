@@ -8,7 +8,7 @@ import pytest
 from recipes._core.problems import ProblemReporter
 from recipes.sync import Service, Topic
 from tests.recipes.ctl.console.browser import PHONE
-from tests.recipes.ctl.console.test_browser import HOSTILE, _shared_browser, browser, console, url  # noqa: F401
+from tests.recipes.ctl.console.browser_fixtures import HOSTILE, _shared_browser, browser, console, url  # noqa: F401
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.release]

@@ -18,8 +18,8 @@ from recipes.ctl.inventory.backlogs import backlog, growth
 from recipes.ctl.inventory.backlogs.consumer_lag import Lag
 from recipes.ctl.inventory.space import NEVER_COMPACTED, SpaceReport, overdue_revision
 from tests.recipes.ctl.console.form_client import FormClient
-from tests.recipes.ctl.inventory.test_backlogs import fill
-from tests.recipes.ctl.inventory.test_commands import kvctl
+from tests.recipes.ctl.inventory.bulk_keys import fill
+from tests.recipes.ctl.inventory.commands import kvctl
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
 from tests.support.small_disk import fill_disk, small_disk

@@ -9,20 +9,9 @@ import pytest
 from recipes import Client, Put
 from recipes.ctl.console.versions import read_versions
 from tests.recipes.ctl.console.form_client import FormClient
+from tests.recipes.ctl.console.samples import HOSTILE
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
-
-HOSTILE = (
-    b"<script>alert(1)</script>",
-    b'"><img src=x onerror=alert(1)>',
-    b"{{ 1/0 }}{% raw x %}",
-    b"\xff\xfe",
-    "right\u202eleft".encode(),
-    b"a\nb\r\nc",
-    b"..",
-    b"?key=x&y#z",
-    b"%41",
-)
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from recipes.ctl.inventory.alerts.cluster_alerts import LAG_ENTRIES, alerts
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.alerts.monitor import MEMBERS_SECONDS, Monitor
 from recipes.errors import UnavailableError
-from tests.recipes.ctl.console.test_cluster_alerts import reading
+from tests.recipes.ctl.console.samples import reading
 from tests.support.processes import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import AsyncIterator, Iterator
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
 import pytest
-import pytest_asyncio
 
 from recipes import Client, ConfigStore, Queue, Topic
-from recipes.ctl.console.options import Options
 from recipes.ctl.console.pages import ROUTES
-from recipes.ctl.console.server import Console
-from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.testing import EmbeddedNode
 from tests.recipes.ctl.console.form_client import Form, FormClient
-from tests.recipes.ctl.console.test_secrets import store_schema
+from tests.recipes.ctl.console.samples import store_schema
+from tests.recipes.ctl.console.visitors import own_node, visitor
+
+__all__ = ["own_node", "visitor"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
@@ -32,20 +30,6 @@ VALUES = {
     "huge": json.dumps({"text": "word " * 90_000}).encode(),
 }
 NAMES = ("key", "queue", "id", "topic", "job", "lock", "service", "pool", "group", "worker", "user", "member")
-
-
-@pytest.fixture
-def own_node() -> Iterator[EmbeddedNode]:
-    """A server for one test, whose forms compact the history and change the users."""
-    with EmbeddedNode() as node:
-        yield node
-
-
-@pytest_asyncio.fixture
-async def visitor(own_node: EmbeddedNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FormClient]:
-    monkeypatch.setattr("recipes.ctl.console.pages.configurations.REFUSAL_SECONDS", 0.001)
-    async with Console(ClusterAccess((own_node.endpoint,), timeout=30), Options(port=0)) as console:
-        yield FormClient(console.url)
 
 
 def kind_of(address: str) -> tuple[object, ...]:

@@ -10,7 +10,7 @@ from recipes.ctl.console.versions import readable_revision
 from recipes.ctl.operations.undelete.writer import UndoWriter
 from recipes.errors import CompactedError
 from tests.recipes.conftest import not_through_proxy
-from tests.recipes.ctl.console.test_object_states import own_node
+from tests.recipes.ctl.console.visitors import own_node
 
 __all__ = ["own_node"]
 

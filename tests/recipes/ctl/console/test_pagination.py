@@ -9,7 +9,7 @@ import pytest
 
 from recipes import Client
 from tests.recipes.ctl.console.form_client import FormClient
-from tests.recipes.ctl.inventory.test_backlogs import fill
+from tests.recipes.ctl.inventory.bulk_keys import fill
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 

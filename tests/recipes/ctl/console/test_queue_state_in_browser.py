@@ -11,8 +11,8 @@ import pytest
 
 from recipes.sync import Client, Queue
 from tests.recipes.ctl.console.browser import PHONE, Browser
-from tests.recipes.ctl.console.test_browser import _shared_browser, browser, console, url  # noqa: F401
-from tests.recipes.ctl.inventory.test_commands import kvctl
+from tests.recipes.ctl.console.browser_fixtures import _shared_browser, browser, console, url  # noqa: F401
+from tests.recipes.ctl.inventory.commands import kvctl
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.release]

@@ -7,7 +7,7 @@ import pytest
 from recipes import Client
 from recipes.testing import EmbeddedNode
 from tests.recipes.ctl.console.form_client import FormClient
-from tests.recipes.ctl.console.test_object_states import own_node, visitor
+from tests.recipes.ctl.console.visitors import own_node, visitor
 
 __all__ = ["own_node", "visitor"]
 

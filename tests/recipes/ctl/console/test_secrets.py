@@ -17,6 +17,7 @@ from recipes.ctl.cli import main
 from tests.recipes.config.commands import store_schemas
 from tests.recipes.conftest import not_through_proxy
 from tests.recipes.ctl.console.form_client import FormClient
+from tests.recipes.ctl.console.samples import Settings, store_schema
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = [
@@ -33,22 +34,6 @@ DOCUMENTS = {
     "app.yaml": "base: &b\n  password: %(password)s  # was %(password)s-old\ndb:\n  <<: *b\n  host: %(host)s\n",
     "app.toml": '[db]\nhost = "%(host)s"\npassword = "%(password)s"\n',
 }
-
-
-class Database(pydantic.BaseModel):
-    host: str = "db"
-    password: pydantic.SecretStr = pydantic.SecretStr("")
-
-    @pydantic.model_validator(mode="after")
-    def can_log_in(self) -> Database:
-        if self.host == "rejected":
-            raise ValueError(f"cannot log in with {self.password.get_secret_value()}")
-        return self
-
-
-class Settings(pydantic.BaseModel):
-    db: Database = Database()
-    beta: Flag = pydantic.Field(Flag(), json_schema_extra={"writeOnly": True})
 
 
 class PlainDatabase(pydantic.BaseModel):
@@ -90,16 +75,6 @@ class Operator:
 @pytest.fixture
 def operator(endpoint: str, namespace: str, ann: FormClient) -> Operator:
     return Operator(endpoint, namespace, ann)
-
-
-async def store_schema(kv: Client, key: str, model: type[pydantic.BaseModel] = Settings) -> None:
-    before = await kv.get(f"{key}@schema")
-
-    async def is_replaced() -> bool:
-        return await kv.get(f"{key}@schema") != before
-
-    async with HotConfig(kv, key, model=model, default=model()):
-        await eventually(is_replaced)
 
 
 @pytest.mark.parametrize("percent", ["", "10"])

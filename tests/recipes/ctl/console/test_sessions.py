@@ -16,7 +16,7 @@ from recipes.ctl.console.options import Options
 from recipes.ctl.console.server import Console
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from tests.recipes.ctl.console.form_client import FormClient
-from tests.recipes.ctl.console.test_sign_in import sign_in
+from tests.recipes.ctl.console.visitors import sign_in
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
 from tests.support.waiting import eventually

@@ -17,7 +17,7 @@ from recipes.ctl.console.urls import Query, RequestError
 from recipes.ctl.inventory.summaries import brief
 from recipes.testing import EmbeddedNode
 from tests.recipes.ctl.console.form_client import FormClient
-from tests.recipes.ctl.console.test_object_states import own_node, visitor
+from tests.recipes.ctl.console.visitors import own_node, visitor
 
 __all__ = ["own_node", "visitor"]
 

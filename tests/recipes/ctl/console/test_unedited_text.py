@@ -12,7 +12,7 @@ import pytest
 
 from recipes import Client, ConfigStore, Flag
 from tests.recipes.ctl.console.form_client import FormClient
-from tests.recipes.ctl.console.test_secrets import store_schema
+from tests.recipes.ctl.console.samples import store_schema
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.recipes.ctl.inventory.test_commands import kvctl
+from tests.recipes.ctl.inventory.commands import kvctl
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 

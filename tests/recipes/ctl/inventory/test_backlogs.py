@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator
-from itertools import islice
 
 import pytest
 
@@ -22,7 +20,8 @@ from recipes.ctl.inventory.reading.scanning import KeyScan, sample_roles
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
-from tests.recipes.ctl.inventory.test_metrics import SECONDS, exporting
+from tests.recipes.ctl.inventory.bulk_keys import fill
+from tests.recipes.ctl.inventory.exported_metrics import SECONDS, exporting
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
@@ -37,12 +36,6 @@ def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consumer_lag, "PAGE_KEYS", 2 * PAGE)
     monkeypatch.setattr("recipes.ctl.inventory.live.live_catalog.RECOUNT_FACTOR", 0)
     monkeypatch.setattr(backlog, "RETAINED_KEYS_MIN", PAGE)
-
-
-async def fill(kv: Client, keys: Iterable[str], lease: int = 0) -> None:
-    left: Iterator[str] = iter(keys)
-    while some := list(islice(left, 100)):
-        await kv.txn(then=[Put(key, "x", lease=lease or None) for key in some])
 
 
 BACKLOGS = (

@@ -32,7 +32,7 @@ from recipes.service.internals import recipe_uses
 from recipes.service.recipe_use import RecipeUse
 from tests.recipes.ctl.console.form_client import FormClient
 from tests.recipes.ctl.inventory.certificate_cluster import Account, CertificateCluster
-from tests.recipes.service.calls.test_cancel import after_first_read
+from tests.recipes.service.calls.cancel_races import after_first_read
 from tests.support.etcd import OLD, newest
 from tests.support.platforms import needs_fork
 from tests.support.suites import needs_etcd

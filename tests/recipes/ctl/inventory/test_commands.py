@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,21 +10,14 @@ from urllib.request import urlopen
 import pytest
 
 from kvserver.system.processes import child_options, terminate
-from recipes.ctl.cli import main
 from recipes.ctl.command_tree import build
 from recipes.sync import Client, Election, Lock, Queue, Registry
 from recipes.testing import EmbeddedNode
+from tests.recipes.ctl.inventory.commands import kvctl
 from tests.support.processes import NodeProcess, refusing_port
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
-
-
-def kvctl(endpoint: str, *arguments: str, code: int = 0, **environ: str) -> tuple[str, str]:
-    out, err = io.BytesIO(), io.BytesIO()
-    command = ["--endpoints", endpoint, "--command-timeout=60s", *arguments]
-    assert main(command, io.BytesIO(), out, err, environ) == code, err.getvalue()
-    return out.getvalue().decode(), err.getvalue().decode()
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from recipes.jobs.schedules.record import Definition
 from recipes.jobs.schedules.scheduler import Scheduler
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.keys import schedulers_prefix
-from tests.recipes.ctl.inventory.test_permissions import SECONDS_MAX, as_user, guarded
+from tests.recipes.ctl.inventory.users import SECONDS_MAX, as_user, guarded
 from tests.support.waiting import eventually
 
 __all__ = ["guarded"]

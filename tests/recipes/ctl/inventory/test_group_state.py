@@ -8,7 +8,7 @@ from recipes.ctl.inventory.backlogs import group_state as module
 from recipes.ctl.inventory.backlogs.consumer_lag import Lag
 from recipes.ctl.inventory.backlogs.group_state import ShardBacklog, group_state
 from recipes.sync import Client, Topic
-from tests.recipes.ctl.inventory.test_commands import kvctl
+from tests.recipes.ctl.inventory.commands import kvctl
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]

@@ -6,9 +6,8 @@ import asyncio
 import importlib
 import io
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
-from itertools import count
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -41,13 +40,13 @@ from recipes.pubsub.keys import TopicKeys
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.supervisor import LoopSupervisor
 from recipes.service.worker_record import WorkerRecord
+from tests.recipes.ctl.inventory.users import SECONDS_MAX, _numbers, as_user, guarded
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
+__all__ = ["guarded"]
 
-SECONDS_MAX = 60
-_numbers = count(1)
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 
 def read_reference() -> dict[str, list[tuple[str, str]]]:
@@ -60,35 +59,6 @@ def read_reference() -> dict[str, list[tuple[str, str]]]:
 
 
 REFERENCE = read_reference()
-
-
-@pytest.fixture(scope="module")
-def guarded() -> Iterator[NodeProcess]:
-    """A node with a user root."""
-
-    async def enable(endpoint: str) -> None:
-        async with Client(endpoint) as kv:
-            await kv.auth.add_user("root", "root")
-            await kv.auth.grant_role("root", "root")
-            await kv.auth.enable()
-
-    with NodeProcess(args=["--bcrypt-cost=4"]) as node:
-        asyncio.run(enable(node.endpoint))
-        yield node
-
-
-@asynccontextmanager
-async def as_user(node: NodeProcess, granted: Sequence[Permission]) -> AsyncIterator[Client]:
-    """Log in as a new user who may do this and nothing else."""
-    name = f"user{next(_numbers)}"
-    async with Client(node.endpoint, user="root", password="root") as root:
-        await root.auth.add_user(name, "pw")
-        await root.auth.add_role(name)
-        await root.auth.grant_role(name, name)
-        for one in granted:
-            await root.auth.grant_permission(name, one.access, one.key, range_end=one.range_end or None)
-    async with Client(node.endpoint, user=name, password="pw") as kv, asyncio.timeout(SECONDS_MAX):
-        yield kv
 
 
 EXAMPLES = [

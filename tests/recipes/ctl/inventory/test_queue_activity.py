@@ -15,8 +15,8 @@ from recipes.ctl.inventory.alerts.queue_causes import retrying
 from recipes.ctl.inventory.alerts.recipe_alerts import recipe_alerts
 from recipes.ctl.inventory.backlogs import queue_retries, queue_state, queues
 from recipes.ctl.inventory.live.queue_activity import read_states, states_in
-from tests.recipes.ctl.admin.test_admin import Kvctl, kvctl  # noqa: F401
-from tests.recipes.ctl.inventory.test_metrics import HOUR, Exported, exported, exporting  # noqa: F401
+from tests.recipes.ctl.admin.commands import Kvctl, kvctl  # noqa: F401
+from tests.recipes.ctl.inventory.exported_metrics import HOUR, Exported, exported, exporting  # noqa: F401
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]

@@ -18,8 +18,8 @@ from recipes.client.transport import channel, watch
 from recipes.ctl.operations import instance_status
 from recipes.errors import ClientError
 from tests.recipes.ctl.inventory import granted_services as app
+from tests.recipes.ctl.inventory.commands import kvctl
 from tests.recipes.ctl.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401
-from tests.recipes.ctl.inventory.test_commands import kvctl
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually
 

@@ -9,12 +9,16 @@ from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 
+from recipes import Cache, Client, Instance
 from recipes.ctl.cli import main
+from recipes.formats import Native
 from tests.recipes.ctl.genuine import CLEAN_ENVIRON
 from tests.support.platforms import LINUX
 
 STEP_SECONDS = 60
 PATIENCE = ("--dial-timeout=30s", "--command-timeout=30s")
+
+RUN = ("run", "web", "--address=127.0.0.1", "--port=0", "--ttl=200")
 
 
 @asynccontextmanager
@@ -69,3 +73,16 @@ async def end_of(process: Process) -> tuple[int, str, str]:
     async with asyncio.timeout(STEP_SECONDS):
         out, err = await asyncio.gather(process.stdout.read(), process.stderr.read())
         return await process.wait(), out.decode(), err.decode()
+
+
+async def registered(kv: Client, *statuses: str) -> list[Instance]:
+    """Return the instances of "web" as soon as they have these statuses."""
+    found: list[Instance] = []
+
+    def fits(cache: Cache) -> bool:
+        found[:] = [Native().decode("web", key.rpartition("/")[2], item.value) for key, item in cache.items()]
+        return tuple(one.status for one in found) == statuses
+
+    async with Cache(kv, "services/web") as cache:
+        await cache.wait_for(fits, timeout=STEP_SECONDS)
+    return found

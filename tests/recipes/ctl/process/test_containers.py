@@ -20,8 +20,7 @@ from recipes.ctl.cli import main
 from recipes.ctl.core import log
 from recipes.ctl.etcdctl import lease
 from recipes.ctl.process.posix import _process_table
-from tests.recipes.ctl.process.launching import STEP_SECONDS, end_of, kvctl_command, launched, line_of
-from tests.recipes.ctl.process.test_service import registered
+from tests.recipes.ctl.process.launching import STEP_SECONDS, end_of, kvctl_command, launched, line_of, registered
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -8,6 +8,7 @@ import pytest
 
 from recipes import Cache, Client, ConfigStore
 from tests.recipes.ctl.process.launching import (
+    RUN,
     STEP_SECONDS,
     complaint,
     end_of,
@@ -15,8 +16,8 @@ from tests.recipes.ctl.process.launching import (
     kvctl_command,
     kvctl_here,
     line_of,
+    registered,
 )
-from tests.recipes.ctl.process.test_service import RUN, registered
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]

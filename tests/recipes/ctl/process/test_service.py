@@ -10,28 +10,21 @@ from pathlib import Path
 
 import pytest
 
-from recipes import Cache, Client, Instance
-from recipes.formats import Native
+from recipes import Client
 from recipes.testing import FaultProxy
-from tests.recipes.ctl.process.launching import STEP_SECONDS, complaint, end_of, kvctl, kvctl_here, line_of
+from tests.recipes.ctl.process.launching import (
+    RUN,
+    complaint,
+    end_of,
+    kvctl,
+    kvctl_here,
+    line_of,
+    registered,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
-RUN = ("run", "web", "--address=127.0.0.1", "--port=0", "--ttl=200")
 ECHO = ("--", "sh", "-c", "echo $PORT; exec cat")
-
-
-async def registered(kv: Client, *statuses: str) -> list[Instance]:
-    """Return the instances of "web" as soon as they have these statuses."""
-    found: list[Instance] = []
-
-    def fits(cache: Cache) -> bool:
-        found[:] = [Native().decode("web", key.rpartition("/")[2], item.value) for key, item in cache.items()]
-        return tuple(one.status for one in found) == statuses
-
-    async with Cache(kv, "services/web") as cache:
-        await cache.wait_for(fits, timeout=STEP_SECONDS)
-    return found
 
 
 async def test_kvctl_run_registers_each_instance_while_its_program_runs(endpoint: str, kv: Client) -> None:

@@ -25,7 +25,7 @@ from recipes.ctl.sidecar.template.targets import TargetFile
 from recipes.ctl.sidecar.template.updater import Debouncer
 from recipes.sync import Client, Delete, Put
 from recipes.testing import EmbeddedNode
-from tests.recipes.config.test_limits import NESTED_ALIASES
+from tests.recipes.config.samples import NESTED_ALIASES
 from tests.recipes.ctl.sidecar.conftest import Hosts
 from tests.recipes.ctl.sidecar.daemons import SECONDS, Daemons
 from tests.support.etcd import GenuineEtcd

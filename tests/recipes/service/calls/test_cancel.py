@@ -8,26 +8,13 @@ import pytest
 
 from recipes import CancelResult, Job, Put, Queue, SessionLostError, TaskStats
 from recipes.jobs.queue import cancel
+from tests.recipes.service.calls.cancel_races import after_first_read
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
 
 EMPTY = TaskStats(0, 0, 0, 0)
-
-
-def after_first_read(monkeypatch, step):
-    """Run ``step()`` between the read of a cancellation and its txn."""
-    original = cancel.find_job
-    steps = [step]
-
-    async def find_job(*args):
-        found = await original(*args)
-        if steps:
-            await steps.pop()()
-        return found
-
-    monkeypatch.setattr(cancel, "find_job", find_job)
 
 
 async def test_task_cancel_removes_waiting_jobs_and_reports_dead_lettered_or_missing_ones(kv, task):
