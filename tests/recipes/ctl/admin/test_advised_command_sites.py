@@ -82,7 +82,8 @@ def nodes() -> list[tuple[str, ast.AST]]:
     found = []
     for path in ROOT.rglob("*.py"):
         source = path.read_text("utf-8")
-        if "kvctl" in source and not (path.is_relative_to(ROOT / "ctl") and path.stem.endswith("tree")):
+        has_help_texts = path.is_relative_to(ROOT / "ctl") and path.stem.endswith(("tree", "declarations"))
+        if "kvctl" in source and not has_help_texts:
             walked = list(ast.walk(ast.parse(source)))
             statements = {node.value for node in walked if isinstance(node, ast.Expr)}
             for node in walked:
