@@ -1,4 +1,4 @@
-"""A model, a reload callback and a YAML document that the tests of ``kvctl`` use too."""
+"""A model, a reload callback and YAML documents that the tests of ``kvctl`` use too."""
 
 from __future__ import annotations
 
@@ -35,3 +35,4 @@ def repeated(first: str, frame: str, levels: int) -> str:
 
 # These are small enough that a test fails, instead of exhausting the memory, if the limit is missing.
 NESTED_ALIASES = repeated("x", "[%s]", 5)
+NESTED_MERGES = repeated("{x: 1}", "{<<: [%s]}", 5)

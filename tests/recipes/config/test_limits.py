@@ -18,16 +18,13 @@ from recipes.config.json_schema.schema import examine
 from recipes.config.model.binding import Binding
 from recipes.config.secrets.redaction import Redactor
 from recipes.ctl.console.values import show
-from tests.recipes.config.samples import NESTED_ALIASES, repeated
+from tests.recipes.config.samples import NESTED_ALIASES, NESTED_MERGES, repeated
 from tests.recipes.ctl.admin.commands import SECONDS, Kvctl, kvctl
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
 __all__ = ["kvctl"]
-
-
-NESTED_MERGES = repeated("{x: 1}", "{<<: [%s]}", 5)
 
 
 class Settings(pydantic.BaseModel):

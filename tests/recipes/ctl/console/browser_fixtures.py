@@ -20,7 +20,7 @@ from tests.support.processes import ServerProcess
 Console = Callable[[str], str]
 
 HOSTILE = "<img src=x onerror=\"document.title='taken'\"><svg onload=\"document.title='taken'\">{{ 1 }}"
-"""The name of everything in :func:`everything`; without a slash, since most names may not have one."""
+"""A name that looks like markup. It has no slash, since most names may not have one."""
 
 
 @pytest.fixture(scope="module")
