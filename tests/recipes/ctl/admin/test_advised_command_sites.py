@@ -17,7 +17,7 @@ import pytest
 import recipes
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.ctl.command_tree import build
-from tests.recipes.ctl.admin.test_advised_commands import SCENARIOS
+from tests.recipes.ctl.admin.advice_scenarios import SCENARIOS
 
 pytestmark = pytest.mark.slow
 
@@ -82,7 +82,8 @@ def nodes() -> list[tuple[str, ast.AST]]:
     found = []
     for path in ROOT.rglob("*.py"):
         source = path.read_text("utf-8")
-        if "kvctl" in source and not (path.is_relative_to(ROOT / "ctl") and path.stem.endswith("tree")):
+        has_help_texts = path.is_relative_to(ROOT / "ctl") and path.stem.endswith(("tree", "declarations"))
+        if "kvctl" in source and not has_help_texts:
             walked = list(ast.walk(ast.parse(source)))
             statements = {node.value for node in walked if isinstance(node, ast.Expr)}
             for node in walked:
@@ -103,7 +104,7 @@ def calls() -> Iterator[tuple[str, str, ast.Call]]:
 def test_every_advised_command_is_run_by_a_test():
     covered = [*(site for sites in SCENARIOS.values() for site in sites), *RUN_ELSEWHERE, *NOT_RUN]
     advised = [f"{module}: {command}" for module, command, _ in calls()]
-    assert Counter(advised) == Counter(covered), "each call needs a scenario in test_advised_commands.py"
+    assert Counter(advised) == Counter(covered), "each call needs a scenario in advice_scenarios.py"
 
 
 def test_advised_command_gets_a_namespace_if_it_takes_one():
