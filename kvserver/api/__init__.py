@@ -10,6 +10,23 @@ Not in this package: state that outlives a call (except open streams), Raft, dis
 Start with ``kv.py``.
 """
 
-from kvserver.api.methods import build_methods
+from __future__ import annotations
 
-__all__ = ["build_methods"]
+from kvserver.api import auth, cluster, election, health, kv, lease, lock, maintenance, watch
+from kvserver.node.service import NodeService
+from kvserver.wire.server import StreamMethod, UnaryMethod
+
+
+def build_methods(node: NodeService) -> dict[bytes, UnaryMethod | StreamMethod]:
+    """Return the methods of all services, bound to a node's facade."""
+    return {
+        **kv.methods(node),
+        **watch.methods(node),
+        **lease.methods(node),
+        **cluster.methods(node),
+        **maintenance.methods(node),
+        **auth.methods(node),
+        **lock.methods(node),
+        **election.methods(node),
+        **health.methods(node),
+    }

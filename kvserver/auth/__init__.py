@@ -1,12 +1,10 @@
 """Role-based access control: users, roles and permissions. Sans-I/O: no event loop, clock or files.
 
 ================  ==================================================================================================
-``ranges``        a union of key ranges with coverage checks
 ``store``         the replicated state (users, roles, auth revision) and the permission checks
 ``tokens``        login tokens
 ``changes``       the log entries that modify the store, and their response types
 ``requests``      the permissions that KV and lease requests require
-``lease_access``  the check of all keys of a lease, and its cache
 ``policies``      the access policy of each RPC
 ================  ==================================================================================================
 

@@ -6,12 +6,14 @@ or the outcome would leak data that the user cannot read.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Generator, Iterable
+from collections.abc import Callable, Collection, Container, Generator, Iterable
+from dataclasses import dataclass, field
 from itertools import chain, islice
 
-from kvserver.auth.lease_access import check_lease, check_lease_before_format_5
+from kvserver import errors, limits
 from kvserver.auth.store import AuthStore, Identity
 from kvserver.lease import Lessor
+from kvserver.lease.lessor import Lease
 from kvserver.mvcc.txn import SLICE_OPERATIONS, Operation, Txn
 from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
@@ -107,7 +109,7 @@ class RequestChecks:
         if lease is None or not lease.keys or self.store.is_root(who):
             return
         if self._checks_every_key():
-            check_lease(self.store, who, lease, write=write)
+            _check_lease(self.store, who, lease, write=write)
         else:
             check_lease_before_format_5(self.store, who, lease, write=write)
 
@@ -116,3 +118,74 @@ class RequestChecks:
         if not self.store.is_root(who):
             for lease_id in self._lessor.leases():
                 self._lease(who, lease_id, write=False)
+
+
+@dataclass(slots=True)
+class _LeaseAccess:
+    """The results of a lease's earlier checks.
+
+    Attributes:
+        revocations: The value of ``AuthStore.revocations`` for which the results are valid.
+        passed: For each user and value of ``write``, the value of ``Lease.attachments`` at the last check that passed.
+        denied_key: The key that made the last failed check fail.
+    """
+
+    revocations: int
+    passed: dict[tuple[str, bool], int] = field(default_factory=dict)
+    denied_key: bytes | None = None
+
+
+def _check_lease(store: AuthStore, who: Identity | None, lease: Lease, *, write: bool) -> None:
+    """Check that the user may read or write every key of a lease that has at least one.
+
+    Many keys can share a lease, such as all messages that a topic receives within hours. Checking each of them on every
+    write would take quadratic time. So a large lease remembers which users have passed the check, and the next check
+    covers only the keys that were attached since. Any change that may take access away invalidates that cache.
+
+    The check of a write runs when its entry is applied. It must therefore give the same verdict and the same error as a
+    check of every key, whatever this member has cached.
+
+    Raises:
+        KvError: See :meth:`AuthStore.check_range`.
+    """
+    if who is None or len(lease.keys) <= limits.LEASE_KEYS_UNCACHED_MAX:
+        if _first_denied(store, who, lease.keys, write) is not None:
+            raise errors.PermissionDeniedError
+        return
+    access = lease.access
+    if not isinstance(access, _LeaseAccess) or access.revocations != store.revocations:
+        access = lease.access = _LeaseAccess(store.revocations)
+    # A client that repeats a denied request fails here, without another scan of the keys.
+    if access.denied_key is not None and access.denied_key in lease.keys:
+        store.check_range(who, access.denied_key, b"", write=write)
+    # Check only the keys that were attached since this user last passed the check. Always check at least one key,
+    # because checking a key also rejects a caller whose identity has an outdated auth revision.
+    unchecked_count = max(1, lease.attachments - access.passed.get((who.user, write), 0))
+    denied_key = _first_denied(store, who, lease.newest_keys(unchecked_count), write)
+    if denied_key is not None:
+        access.denied_key = denied_key
+        raise errors.PermissionDeniedError
+    access.passed[who.user, write] = lease.attachments
+
+
+def check_lease_before_format_5(store: AuthStore, who: Identity | None, lease: Lease, *, write: bool) -> None:
+    """Like :func:`_check_lease`, but a range from the key attached first to the one attached last permits all keys."""
+    keys = list(lease.keys)
+    if not _permits(store, who, keys[0], keys[-1] + b"\0", write):
+        _check_lease(store, who, lease, write=write)
+
+
+def _first_denied(store: AuthStore, who: Identity | None, keys: Collection[bytes], write: bool) -> bytes | None:
+    """Return a key that the user may not access, or None if there is none."""
+    # Usually one permission covers all the keys, and then a single check is enough.
+    if _permits(store, who, min(keys), max(keys) + b"\0", write):
+        return None
+    return next((key for key in keys if not _permits(store, who, key, b"", write)), None)
+
+
+def _permits(store: AuthStore, who: Identity | None, key: bytes, range_end: bytes, write: bool) -> bool:
+    try:
+        store.check_range(who, key, range_end, write=write)
+    except errors.PermissionDeniedError:
+        return False
+    return True

@@ -1,4 +1,4 @@
-"""Runs an ordinary single member for as long as it has users.
+"""Runs an ordinary single member for as long as it has users, and publishes its address and its output to them.
 
 After SIGTERM, the server serves its remaining users for at most five seconds. That is why a systemd unit needs
 ``KillMode=mixed``.
@@ -7,30 +7,33 @@ After SIGTERM, the server serves its remaining users for at most five seconds. T
 from __future__ import annotations
 
 import asyncio
+import errno
 import faulthandler
 import logging
 import os
+import secrets
 import signal
+import socket
 import stat
 import sys
 import time
 from contextlib import ExitStack, suppress
+from io import TextIOWrapper
 from pathlib import Path
 from typing import NoReturn
+from urllib.parse import quote
 
 from kvserver import limits
 from kvserver.cli import EXIT_FAILURE, raise_descriptor_limit, set_up_logging
 from kvserver.config import Config
-from kvserver.embedded.address import OTHER_FILE_SYSTEM, Address
-from kvserver.embedded.container_init import is_awaited_by_init
+from kvserver.config.flag_parsing import address_of
 from kvserver.embedded.file_guard import FileGuard, wait_until_quiet
 from kvserver.embedded.lease_deadlines import LeaseDeadlines
-from kvserver.embedded.output import Output
 from kvserver.errors import StartupError
 from kvserver.server import Server
 from kvserver.storage import OsFileSystem
-from kvserver.system.embedded_files import ALONE_VARIABLE, IDLE_VARIABLE, EmbeddedFiles
-from kvserver.system.file_lock import try_lock, try_lock_directory
+from kvserver.system.embedded_files import ALONE_VARIABLE, IDLE_VARIABLE, REPORT_MARK, EmbeddedFiles
+from kvserver.system.file_lock import is_at, try_lock, try_lock_directory
 from kvserver.system.processes import on_stop_signals, run_on_fastest_loop
 from kvserver.system.runtime import freeze_heap, platform_notices
 from kvserver.version import KVSERVER_VERSION
@@ -40,13 +43,27 @@ log = logging.getLogger(__name__)
 _PREDECESSOR_POLL_SECONDS = 0.02
 
 
+_UNPUBLISHED = "address.new"
+"""The address until the server is ready. It is relative, so the folder's path may be of any length."""
+
+OTHER_FILE_SYSTEM = (
+    "choose a directory on a local file system, such as ~/data under WSL, or a named volume in Docker Desktop"
+)
+
+_NO_SOCKETS = (errno.EINVAL, errno.EIO, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EPERM)
+"""The errors of ``bind`` on a file system that cannot hold a socket."""
+
+
+_INIT = Path("/proc/1")
+
+
 class EmbeddedServer:
     """A server that stops when it has had no user for a while."""
 
-    def __init__(self, files: EmbeddedFiles, output: Output) -> None:
+    def __init__(self, files: EmbeddedFiles, output: _Output) -> None:
         self._files = files
         self._output = output
-        self._address = Address(files)
+        self._address = _Address(files)
         self._idle_seconds = float(os.environ.get(IDLE_VARIABLE) or limits.EMBEDDED_IDLE_SECONDS)
         self._poll_seconds = min(limits.EMBEDDED_POLL_SECONDS, self._idle_seconds / 2)
         self._stop_at = float("inf")
@@ -115,7 +132,7 @@ class EmbeddedServer:
             if not self._address.is_published:
                 log.info("the address was deleted, so no client can connect; shutting down")
                 return
-            if is_awaited_by_init(self._files.users_lock):
+            if _is_awaited_by_init(self._files.users_lock):
                 log.info("process 1 is waiting for this server to exit; shutting down")
                 return
             deadlines.maintain()
@@ -190,7 +207,7 @@ def _exit_untouched(path: str) -> NoReturn:
 
 def run(files: EmbeddedFiles) -> int:
     """Run the server of a data directory whose lock this process holds; return the exit code."""
-    output = Output(files)
+    output = _Output(files)
     try:
         os.chdir(files.folder)
         output.open_log()
@@ -213,3 +230,142 @@ def run(files: EmbeddedFiles) -> int:
         output.report_failure(repr(error) if is_bug else str(error))
         return EXIT_FAILURE
     return 0
+
+
+class _Address:
+    """Where the server listens: a Unix socket, or a loopback port with a credential.
+
+    The process must run in the folder of ``files``.
+
+    Attributes:
+        listen_url: The URL to bind.
+        advertised_urls: The URLs for the member list; empty for the bound one.
+        credential: What each connection must send first; empty for a Unix socket.
+    """
+
+    def __init__(self, files: EmbeddedFiles) -> None:
+        self._files = files
+        self.listen_url = f"unix://{_UNPUBLISHED}" if files.uses_socket else "http://127.0.0.1:0"
+        self.advertised_urls = (f"unix://{quote(os.fsencode(files.socket))}",) if files.uses_socket else ()
+        self.credential = b"" if files.uses_socket else secrets.token_hex(16).encode()
+        self._published: os.stat_result | None = None
+
+    def check_support(self) -> None:
+        """Raise ``StartupError`` if the folder cannot hold the socket.
+
+        A port is no fallback. Such file systems also ignore permissions, so any user could read its credential.
+        """
+        if sys.platform == "win32" or not self._files.uses_socket:
+            return
+        with suppress(FileNotFoundError):
+            os.unlink(_UNPUBLISHED)
+        try:
+            with socket.socket(socket.AF_UNIX) as probe:
+                probe.bind(_UNPUBLISHED)
+        except OSError as error:
+            if error.errno not in _NO_SOCKETS:
+                raise
+            raise StartupError(
+                f"its file system cannot hold a Unix socket ({error.strerror}): {OTHER_FILE_SYSTEM}"
+            ) from error
+        os.unlink(_UNPUBLISHED)
+
+    def publish(self, bound_url: str) -> None:
+        """Let clients find the server."""
+        if not self._files.uses_socket:
+            with open(_UNPUBLISHED, "wb") as file:
+                file.write(b"%d %s" % (address_of(bound_url).port, self.credential))
+        self._published = os.stat(_UNPUBLISHED)
+        os.replace(_UNPUBLISHED, self._files.address)
+
+    @property
+    def is_published(self) -> bool:
+        """Whether clients can find the server."""
+        return self._published is not None and is_at(self._published, self._files.address)
+
+    def withdraw(self) -> None:
+        """Make new clients wait for the next server."""
+        if not self.is_published:
+            # Do not delete the address file. This server has not written the file, and another server may have written
+            # it by now.
+            return
+        # Windows cannot delete a file that a client is reading. That client's connection then fails, and it retries.
+        with suppress(FileNotFoundError, PermissionError):
+            os.unlink(self._files.address)
+
+
+def _is_awaited_by_init(users_lock: str) -> bool:
+    """Return whether process 1 is a user, is blocked in ``wait()``, and has no other child than this process.
+
+    Process 1 of a container is the one application that cannot be kept from waiting for the server, because the kernel
+    makes it the parent of every orphan. If it is a user and waits until it has no children, it waits for a server that
+    is waiting for it.
+    """
+    if os.getppid() != 1:
+        return False
+    try:
+        if (_INIT / "wchan").read_text() != "do_wait":
+            return False
+        is_user = any(is_at(descriptor.stat(), users_lock) for descriptor in (_INIT / "fd").iterdir())
+        return is_user and _children_of_init() == [os.getpid()]
+    except OSError:
+        # This is not Linux, PID 1 belongs to another user, or a process has just exited. The next poll checks again.
+        return False
+
+
+def _children_of_init() -> list[int]:
+    children = []
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        _, parent, *_ = Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()
+        if parent == b"1":
+            children.append(int(name))
+    return children
+
+
+class _Output:
+    """Owns the process's standard output and error, which begin as a pipe to the client that started it."""
+
+    def __init__(self, files: EmbeddedFiles) -> None:
+        self._files = files
+        self._pipe: int | None = os.dup(1)
+        # Ignore a broken pipe, because the client that started this server may have exited.
+        with suppress(OSError):
+            os.write(self._pipe, REPORT_MARK)
+
+    def open_log(self) -> None:
+        """Send both streams to the log file, so that it also gets the output of a crash."""
+        with open(self._files.log, "ab") as log:
+            os.dup2(log.fileno(), 1)
+            os.dup2(log.fileno(), 2)
+        assert isinstance(sys.stderr, TextIOWrapper)
+        # Write the log in UTF-8, regardless of the locale that was inherited from the client.
+        sys.stderr.reconfigure(encoding="utf-8", errors="backslashreplace")
+        self.rotate_log()
+
+    def rotate_log(self) -> None:
+        """Move a large log's contents to ``server.log.1``. Copies, because Windows cannot rename an open file."""
+        if os.fstat(2).st_size <= limits.EMBEDDED_LOG_BYTES_MAX:
+            return
+        # On a full disk, dropping the old lines is better than stopping the server.
+        with suppress(OSError), open(self._files.log, "rb") as log, open(f"{self._files.log}.1", "wb") as old:
+            log.seek(-limits.EMBEDDED_LOG_BYTES_MAX, os.SEEK_END)
+            old.write(log.read())
+        os.ftruncate(2, 0)
+
+    def report_ready(self) -> None:
+        """Report a successful start."""
+        if self._pipe is not None:
+            os.close(self._pipe)
+            self._pipe = None
+
+    def report_failure(self, cause: str) -> None:
+        """Report why the start failed. Does nothing after a successful start."""
+        if self._pipe is None:
+            return
+        data = cause.encode(errors="backslashreplace")
+        # Writing the file can fail too, for example if the start failed because the disk is full.
+        with suppress(OSError), open(self._files.failure, "wb") as failure:
+            failure.write(data)
+        # Ignore a broken pipe, because the client that started this server may have exited.
+        with suppress(OSError):
+            os.write(self._pipe, data)

@@ -41,7 +41,7 @@ class Lease:
         self.attachments = 0
         """How often a key has been attached on this member. Detaching a key does not decrease it."""
         self.access: object = None
-        """The cache of ``kvserver.auth.lease_access``. It is stored here so that it is freed with the lease."""
+        """The cache of ``kvserver.auth.requests``. It is stored here so that it is freed with the lease."""
         self.expiry: float | None = None
         self.is_inherited = False
         """Whether the expiry was carried over from an earlier leader, and the lease has not been renewed since."""

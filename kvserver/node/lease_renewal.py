@@ -14,17 +14,24 @@ be unapplied.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+import struct
+from collections.abc import Callable, Collection, Generator, Sequence
 from functools import partial
+from itertools import islice
 
-from kvserver import errors
+from kvserver import errors, limits
 from kvserver.errors import KvError
 from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.read_index import Reader
 from kvserver.node.core.transport import Done, Result, whole
-from kvserver.node.renewal_forwarding import SKIPPED, RenewalForwarder, Renewed, decode_numbers, encode_numbers
 from kvserver.proto.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
+
+Renewed = Callable[[int | KvError], None]
+"""Gets a lease's TTL in seconds, 0 if it does not exist, or an error."""
+
+SKIPPED = -1
+"""In a batch's response, the TTL of a lease that was not renewed."""
 
 
 class Leases:
@@ -43,7 +50,7 @@ class Leases:
         self._revocations: dict[int, int] = {}
         """The index of each lease's last revocation among the entries that were unapplied at the last scan."""
         self._scanned_index = 0
-        self._forwarder = RenewalForwarder(engine)
+        self._forwarder = _RenewalForwarder(engine)
         engine.register_call(leader_calls.LEASE_KEEP_ALIVE_BATCH, self._answer_batch)
         engine.register_call(leader_calls.LEASE_KEEP_ALIVE, self._answer_renewal)
         engine.register_call(leader_calls.LEASE_TIME_TO_LIVE, self._answer_time_to_live)
@@ -91,7 +98,7 @@ class Leases:
     # -- leading --------------------------------------------------------------------------------------------------
 
     def _answer_batch(self, payload: bytes, done: Done) -> None:
-        lease_ids = decode_numbers(payload)
+        lease_ids = _decode_numbers(payload)
 
         def renew_or_skip(lease_id: int) -> int:
             ttl = None if self._may_be_stale(lease_id) else self.renew_here(lease_id)
@@ -99,7 +106,7 @@ class Leases:
 
         def confirmed(error: KvError | None) -> None:
             try:
-                result = error or encode_numbers([renew_or_skip(lease_id) for lease_id in lease_ids])
+                result = error or _encode_numbers([renew_or_skip(lease_id) for lease_id in lease_ids])
             except errors.NotLeaderError as deposed:
                 result = deposed
             done(result)
@@ -216,3 +223,84 @@ class Leases:
         except errors.LeaseNotFoundError:
             return LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         return LeaseTimeToLiveResponse(ID=request.ID, TTL=left.remaining, grantedTTL=left.granted, keys=left.keys)
+
+
+def _encode_numbers(numbers: Collection[int]) -> bytes:
+    """Encode lease ids or TTLs."""
+    return struct.pack(f">{len(numbers)}q", *numbers)
+
+
+def _decode_numbers(payload: bytes) -> tuple[int, ...]:
+    """Decode lease ids or TTLs. Raises ``struct.error``."""
+    return struct.unpack(f">{len(payload) // 8}q", payload)
+
+
+class _RenewalForwarder:
+    """Forwards a follower's renewals to the leader, in batches. Those of one lease are answered in order.
+
+    Only one batch is in flight at a time, and it names each lease once, so a client that repeats its unanswered
+    renewals adds no load on the leader. A new renewal always waits for the next batch, because the leader may have
+    served the batch in flight before the client sent that renewal.
+
+    If renewing one lease needs a log write, that would delay the whole batch. So the leader skips that lease, and the
+    follower renews it with a separate call.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._count = 0
+        self._queued: dict[int, list[Renewed]] = {}
+        """By lease, the renewals for the next batch."""
+        self._is_batch_in_flight = False
+        self._behind_own_call: dict[int, list[Renewed]] = {}
+        """For each lease with a call of its own in flight, the renewals that have arrived since."""
+
+    def renew(self, lease_id: int, done: Renewed) -> None:
+        """Renew a lease on the leader, which may be this member. Hot: called once per renewal on a follower."""
+        if self._count >= limits.RENEWALS_WAITING_MAX:
+            done(errors.TooManyRequestsError())
+            return
+        self._count += 1
+        self._queued.setdefault(lease_id, []).append(done)
+        if not self._is_batch_in_flight:
+            self._send_batch()
+
+    def _send_batch(self) -> None:
+        while self._queued and not self._is_batch_in_flight:
+            batch = {}
+            for lease_id in list(islice(self._queued, limits.RENEWAL_BATCH_LEASES_MAX)):
+                waiters = self._queued.pop(lease_id)
+                if lease_id in self._behind_own_call:
+                    self._behind_own_call[lease_id] += waiters
+                else:
+                    batch[lease_id] = waiters
+            if batch:
+                self._is_batch_in_flight = True
+                answered = partial(self._batch_answered, batch)
+                self._engine.ask_leader(leader_calls.LEASE_KEEP_ALIVE_BATCH, _encode_numbers(batch), answered)
+
+    def _batch_answered(self, batch: dict[int, list[Renewed]], result: Result) -> None:
+        outcomes: Sequence[int | KvError] = (
+            (result,) * len(batch) if isinstance(result, KvError) else _decode_numbers(whole(result))
+        )
+        for (lease_id, waiters), outcome in zip(batch.items(), outcomes, strict=True):
+            if outcome == SKIPPED:
+                self._send_alone(lease_id, waiters)
+            else:
+                self._complete(waiters, outcome)
+        self._is_batch_in_flight = False
+        self._send_batch()
+
+    def _send_alone(self, lease_id: int, waiters: list[Renewed]) -> None:
+        def answered(result: Result) -> None:
+            self._complete(waiters, result if isinstance(result, KvError) else _decode_numbers(whole(result))[0])
+            if later := self._behind_own_call.pop(lease_id):
+                self._send_alone(lease_id, later)
+
+        self._behind_own_call[lease_id] = []
+        self._engine.ask_leader(leader_calls.LEASE_KEEP_ALIVE, _encode_numbers([lease_id]), answered)
+
+    def _complete(self, waiters: list[Renewed], outcome: int | KvError) -> None:
+        self._count -= len(waiters)
+        for done in waiters:
+            done(outcome)

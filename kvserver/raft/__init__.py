@@ -14,13 +14,14 @@ from kvserver.raft.config import Config, Logger, Rng
 from kvserver.raft.errors import (
     ConfChangeError,
     ConfChangePendingError,
+    InvariantError,
     NotLeaderError,
     ProposalDroppedError,
     RaftError,
+    RolledBackError,
     TransferringError,
     UncommittedLimitError,
 )
-from kvserver.raft.invariant import InvariantError, RolledBackError
 from kvserver.raft.messages import (
     Acknowledged,
     ConfState,

@@ -40,12 +40,14 @@ from kvserver.raft.config import Config
 from kvserver.raft.errors import (
     ConfChangeError,
     ConfChangePendingError,
+    InvariantError,
     NotLeaderError,
     ProposalDroppedError,
+    RolledBackError,
     TransferringError,
     UncommittedLimitError,
+    check,
 )
-from kvserver.raft.invariant import InvariantError, RolledBackError, check
 from kvserver.raft.log import ENTRY_OVERHEAD_BYTES, RaftLog
 from kvserver.raft.messages import (
     Acknowledged,

@@ -1,8 +1,8 @@
-"""Raft errors.
+"""Raft errors and invariant checks.
 
 :class:`ProposalDroppedError` and its subclasses mean that nothing was appended, so the caller can retry here or on the
 leader. :class:`ConfChangeError` means that the change is invalid for the current configuration. Invariant violations
-are not part of this hierarchy; see ``_invariant``.
+are not part of this hierarchy; see :func:`check`.
 """
 
 from __future__ import annotations
@@ -42,3 +42,24 @@ class ConfChangePendingError(ProposalDroppedError):
 
 class ConfChangeError(RaftError):
     """The membership change is invalid for the current configuration."""
+
+
+class InvariantError(Exception):
+    """An invariant was violated. The member must stop."""
+
+
+class RolledBackError(InvariantError):
+    """This member lost state that it had acknowledged to a peer. It must never vote with this log again."""
+
+
+def check(condition: object, message: str) -> None:
+    """Raise :class:`InvariantError` with ``message`` unless ``condition`` is true, also under ``python -O``.
+
+    A violated invariant means that the log or the code can no longer be trusted. The caller must stop the member before
+    it acknowledges anything else.
+
+    The message should be a constant, so that hot paths do not pay for formatting. To include values, test the condition
+    and raise the error directly.
+    """
+    if not condition:
+        raise InvariantError(message)

@@ -27,7 +27,7 @@ from typing import NamedTuple
 from kvserver.raft.confchange import ConfChange, ConfChangeSingle, ConfChangeType
 from kvserver.raft.config import Config
 from kvserver.raft.core import Raft
-from kvserver.raft.invariant import check
+from kvserver.raft.errors import check
 from kvserver.raft.messages import (
     ConfState,
     Entry,

@@ -15,7 +15,7 @@ from collections import deque
 from enum import IntEnum
 from typing import NamedTuple
 
-from kvserver.raft.invariant import check
+from kvserver.raft.errors import check
 
 
 class ProgressState(IntEnum):

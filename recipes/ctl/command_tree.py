@@ -296,7 +296,7 @@ def _cluster() -> Command:
             Command(
                 "resize <voters>",
                 "Sets the number of voting members",
-                "recipes.ctl.etcdctl.cluster:resize",
+                "recipes.ctl.etcdctl.member:resize",
                 long="Spares are promoted two at a time; surplus voters become spares. 'member list' shows progress.",
             ),
         ),
@@ -408,14 +408,14 @@ def _downgrade() -> Command:
             Command(
                 "validate <TARGET_VERSION>",
                 "Asks whether the cluster can move to that version",
-                "recipes.ctl.etcdctl.downgrade:validate",
+                "recipes.ctl.etcdctl.maintenance:validate_downgrade",
             ),
             Command(
                 "enable <TARGET_VERSION>",
                 "Lets members restart with that version",
-                "recipes.ctl.etcdctl.downgrade:enable",
+                "recipes.ctl.etcdctl.maintenance:enable_downgrade",
             ),
-            Command("cancel", "Reverts 'downgrade enable'", "recipes.ctl.etcdctl.downgrade:cancel"),
+            Command("cancel", "Reverts 'downgrade enable'", "recipes.ctl.etcdctl.maintenance:cancel_downgrade"),
         ),
         group=CLUSTER,
     )
@@ -594,7 +594,7 @@ def build(program: str = "kvctl") -> Command:
             Command(
                 "compaction [options] <revision>",
                 "Discards the history before a revision",
-                "recipes.ctl.etcdctl.compaction:run",
+                "recipes.ctl.etcdctl.maintenance:compact",
                 flags=(Flag("physical", False, "return only after the space is freed"),),
                 group=KEYS,
             ),
@@ -602,15 +602,15 @@ def build(program: str = "kvctl") -> Command:
                 "alarm <subcommand>",
                 "Shows and clears the NOSPACE and CORRUPT alarms",
                 children=(
-                    Command("disarm", "Clears every raised alarm", "recipes.ctl.etcdctl.alarm:disarm"),
-                    Command("list", "Shows the raised alarms by member", "recipes.ctl.etcdctl.alarm:list_alarms"),
+                    Command("disarm", "Clears every raised alarm", "recipes.ctl.etcdctl.maintenance:disarm_alarms"),
+                    Command("list", "Shows the raised alarms by member", "recipes.ctl.etcdctl.maintenance:list_alarms"),
                 ),
                 group=CLUSTER,
             ),
             Command(
                 "defrag",
                 "Reclaims unused disk space on each endpoint",
-                "recipes.ctl.etcdctl.defrag:run",
+                "recipes.ctl.etcdctl.maintenance:defragment",
                 shared=(_CLUSTER,),
                 flags=(Flag("data-dir", "", "not supported; only running members can be defragmented"),),
                 group=CLUSTER,
@@ -619,7 +619,7 @@ def build(program: str = "kvctl") -> Command:
             Command(
                 "move-leader <memberID>",
                 "Makes the given member the Raft leader",
-                "recipes.ctl.etcdctl.move_leader:run",
+                "recipes.ctl.etcdctl.maintenance:move_leader",
                 group=CLUSTER,
             ),
             watch_command(),

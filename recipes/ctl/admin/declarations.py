@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from recipes.ctl.core.commands import APPLICATION, Command
-from recipes.ctl.core.flags import Flag
-from recipes.ctl.sidecar.cron_tree import cron_run, once_run
-from recipes.ctl.sidecar.worker_tree import queue_commands, topic_commands
+from recipes.ctl.core.flags import DURATION, KILL_AFTER, SLICE, STOP_SIGNAL, Flag
 
 RECIPES = "Recipe commands"
 
@@ -168,6 +166,43 @@ cancels the handler of a running task, or sets job.lost; other workers let it fi
 Exits with 1 if the job is finished, unknown or a dead letter."""
 
 
+_SECOND = 1_000_000_000
+_TTL = Flag("ttl", 30, "seconds until other machines detect that this one has died")
+
+_CRON_RUN_LONG = """Runs a crontab until interrupted. Start it with the same file on several machines: each run
+executes on one of them. Times are in UTC unless the file sets CRON_TZ. SIGHUP reloads it.
+
+  CRON_TZ=Europe/Berlin
+  # job: backup
+  0 3 * * * ./backup"""
+
+_ONCE_LONG = """Runs a program unless it has already succeeded under this name on any machine. Waits while it
+is running elsewhere. The exit code is 0 only if the work is done.
+
+$ kvctl once run migrate-42 -- ./migrate.sh"""
+
+
+_ID = Flag("id", "", "deduplication ID: nothing is added while an entry with this ID is stored")
+_HEADER = Flag("header", [], "headers for the consumer (name=value,...)", kind=SLICE)
+
+_RULES = """Exit code 0 acknowledges the item, and 65 dead-letters it immediately. 126 or 127 stops the
+worker without counting the attempt. Any other code schedules a retry."""
+
+_QUEUE_WORK_LONG = f"""Runs a program for each item, with the item on standard input and with KVCTL_QUEUE,
+KVCTL_ITEM_ID, KVCTL_TRY and KVCTL_FENCING_TOKEN in its environment.
+
+$ kvctl queue work mail --jobs 4 -- ./send
+
+{_RULES}"""
+
+_CONSUME_LONG = f"""Runs a program for each message, with the message on standard input and with KVCTL_TOPIC,
+KVCTL_OFFSET, KVCTL_ITEM_ID, KVCTL_TRY and KVCTL_FENCING_TOKEN in its environment.
+
+$ kvctl topics consume orders --group billing -- ./bill
+
+{_RULES}"""
+
+
 def _queue_job_commands() -> tuple[Command, ...]:
     return (
         Command(
@@ -198,7 +233,7 @@ def grant_recipe() -> Command:
     return Command(
         "grant-recipe <role name> <recipe> <name>",
         "Grants a role the permissions that a recipe needs",
-        "recipes.ctl.etcdctl.grant_recipe:grant_recipe",
+        "recipes.ctl.etcdctl.role:grant_recipe",
         flags=(_NAMESPACE,),
         long=_GRANT_LONG,
     )
@@ -366,7 +401,7 @@ def recipe_commands() -> tuple[Command, ...]:
             flags=(Flag("tracebacks", False, "also print the latest failure in each shard that awaits a retry"),),
             shared=(_NAMESPACE,),
             children=(
-                *topic_commands(),
+                *_topic_commands(),
                 Command(
                     "dead <topic> <group>",
                     "Lists the dead letters of a consumer group",
@@ -428,7 +463,7 @@ def recipe_commands() -> tuple[Command, ...]:
             "recipes.ctl.admin.queue:run",
             shared=(_NAMESPACE,),
             children=(
-                *queue_commands(),
+                *_queue_commands(),
                 *_queue_job_commands(),
                 Command(
                     "dead <queue>",
@@ -479,7 +514,7 @@ def recipe_commands() -> tuple[Command, ...]:
             "Runs a program once across all machines, and lists run-once tasks",
             "recipes.ctl.admin.once:run",
             shared=(_NAMESPACE,),
-            children=(once_run(),),
+            children=(_once_run(),),
             group=RECIPES,
         ),
         Command(
@@ -488,7 +523,7 @@ def recipe_commands() -> tuple[Command, ...]:
             "recipes.ctl.admin.cron:run",
             shared=(_NAMESPACE,),
             children=(
-                cron_run(),
+                _cron_run(),
                 Command(
                     "trigger <job>",
                     "Runs a job once, now",
@@ -621,5 +656,127 @@ def _config() -> Command:
                 flags=(_WHY, _WHO, _WAIT, dry_run),
             ),
             Command("abort <key>", "Aborts the canary rollout", "recipes.ctl.admin.config:abort", flags=(_WHY, _WHO)),
+        ),
+    )
+
+
+def _cron_run() -> Command:
+    """Declare ``cron run``."""
+    return Command(
+        "run <crontab>",
+        "Runs the jobs of a crontab, with each run on only one machine",
+        "recipes.ctl.sidecar.cron:run",
+        flags=(
+            Flag(
+                "catch-up",
+                0,
+                "how late a job's most recent missed run may still start (default: half its period, from 1m to 1h)",
+                kind=DURATION,
+            ),
+            Flag("overlap", "skip", "policy if a job is due while it is running on any machine: skip, wait or allow"),
+            Flag("retry", False, "retry a run that fails or whose machine dies, up to five attempts"),
+            Flag("retry-delay", 5 * _SECOND, "delay before the first retry; quadruples each time", kind=DURATION),
+            Flag("timeout", 0, "timeout for each run (default: no limit)", kind=DURATION),
+            Flag("drain", 30 * _SECOND, "grace period for running jobs after SIGTERM", kind=DURATION),
+            Flag("dry-run", False, "validate the file, print each job's name and next run, and exit"),
+            _TTL,
+            KILL_AFTER,
+            STOP_SIGNAL,
+        ),
+        long=_CRON_RUN_LONG,
+        bare_is_name=True,
+    )
+
+
+def _once_run() -> Command:
+    """Declare ``once run``."""
+    return Command(
+        "run <name> -- <program> [argument...]",
+        "Runs a program once across all machines",
+        "recipes.ctl.sidecar.once:run",
+        flags=(
+            Flag("retry", False, "run even if an earlier run failed or its machine died"),
+            Flag("keep", 0, "how long the task is remembered as done (default: forever)", kind=DURATION),
+            Flag("timeout", 0, "exit with code 75 after waiting this long for another run", kind=DURATION),
+            _TTL,
+            KILL_AFTER,
+            STOP_SIGNAL,
+        ),
+        long=_ONCE_LONG,
+        bare_is_name=True,
+    )
+
+
+def _worker_flags(retry_delay: int) -> tuple[Flag, ...]:
+    return (
+        Flag("jobs", 1, "number of programs to run concurrently", short="j"),
+        Flag("count", 0, "exit after this many runs, including failed ones (default: no limit)"),
+        Flag("max-tries", 5, "failed attempts after which an item is dead-lettered"),
+        Flag("retry-delay", retry_delay, "delay before the first retry; quadruples each time", kind=DURATION),
+        Flag("timeout", 0, "timeout for each attempt (default: no limit)", kind=DURATION),
+        Flag("keep", 0, "how long dead letters are kept (default: forever)", kind=DURATION),
+        Flag("ttl", 10, "seconds until other workers take over if kvctl or the machine dies"),
+        Flag("drain", 30 * _SECOND, "grace period for running programs after SIGTERM", kind=DURATION),
+        KILL_AFTER,
+        STOP_SIGNAL,
+    )
+
+
+def _queue_commands() -> tuple[Command, ...]:
+    """Declare ``queue push`` and ``queue work``."""
+    return (
+        Command(
+            "push <queue> [item] (default: standard input)",
+            "Adds an item to a work queue and prints its ID",
+            "recipes.ctl.sidecar.producers:push",
+            flags=(
+                Flag("priority", 100, "0 to 999; lower values are delivered first"),
+                Flag("delay", 0, "delay before the item is delivered", kind=DURATION),
+                Flag("max-items", 0, "exit with 75 if the queue has this many unfinished items; 0 for no limit"),
+                _HEADER,
+                _ID,
+            ),
+            bare_is_name=True,
+        ),
+        Command(
+            "work <queue> -- <program> [argument...]",
+            "Runs a program for each item of a work queue",
+            "recipes.ctl.sidecar.consumers:work",
+            flags=_worker_flags(5 * _SECOND),
+            long=_QUEUE_WORK_LONG,
+            bare_is_name=True,
+        ),
+    )
+
+
+def _topic_commands() -> tuple[Command, ...]:
+    """Declare ``topics publish`` and ``topics consume``."""
+    return (
+        Command(
+            "publish <topic> [message] (default: standard input)",
+            "Publishes a message and prints its offset",
+            "recipes.ctl.sidecar.producers:publish",
+            flags=(
+                Flag("ordering-key", "", "messages with the same key are handled one at a time, in order"),
+                Flag("keep-messages", 100_000, "messages to retain; 0 for no limit; the default keeps unhandled ones"),
+                Flag("keep-bytes", 0, "maximum total size of the messages to retain; 0 for no limit"),
+                Flag("keep", 0, "how long this message is retained (default: forever)", kind=DURATION),
+                _HEADER,
+                _ID,
+            ),
+            bare_is_name=True,
+        ),
+        Command(
+            "consume <topic> --group <group> -- <program> [argument...]",
+            "Runs a program for each message, as a member of a consumer group",
+            "recipes.ctl.sidecar.consumers:consume",
+            flags=(
+                Flag("group", "", "the consumer group; its members share the messages"),
+                Flag("shards", 8, "number of shards for the group; must be the same for all members"),
+                Flag("replay", True, "start a new group at the oldest message instead of the next one"),
+                *_worker_flags(_SECOND),
+            ),
+            long=_CONSUME_LONG,
+            bare_is_name=True,
         ),
     )

@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from types import TracebackType
 from typing import Self
 
 from tornado.httpserver import HTTPServer
 from tornado.netutil import bind_sockets
+from tornado.web import Application
 
 from kvserver.system.host_port import join_host_port
 from kvserver.system.tcp import configure_tcp
-from recipes.ctl.console.application import make_application
+from recipes.ctl.console.handlers import (
+    EventsHandler,
+    FileHandler,
+    MissingHandler,
+    PageHandler,
+    SignInHandler,
+    SignOutHandler,
+    SnapshotHandler,
+)
 from recipes.ctl.console.options import Options
+from recipes.ctl.console.pages import ROUTES
+from recipes.ctl.console.rendering import FOLDER
 from recipes.ctl.console.sessions import SessionStore
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 
@@ -61,7 +73,7 @@ class Console:
             configure_tcp(sock)
         self.port = sockets[0].getsockname()[1]
         self._visitors = SessionStore(self._connection, self._options)
-        application = make_application(self._options, self._visitors, self.port)
+        application = _make_application(self._options, self._visitors, self.port)
         tls = {"certfile": self._options.cert_file, "keyfile": self._options.key_file}
         self._server = HTTPServer(
             application,
@@ -96,3 +108,35 @@ class Console:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
+
+
+def _make_application(options: Options, sessions: SessionStore, port: int) -> Application:
+    """Return the Tornado application.
+
+    Args:
+        options: Access settings.
+        sessions: The session store.
+        port: The listening port. Cookie names include it, because browsers share cookies between a host's ports.
+    """
+    shared = {"options": options, "sessions": sessions}
+    prefix = f"console-{port}"
+    return Application(
+        [
+            *((route.path, PageHandler, {**shared, "route": route}) for route in ROUTES),
+            ("/events", EventsHandler, {**shared, "routes": {route.path: route for route in ROUTES}}),
+            ("/members/snapshot", SnapshotHandler, shared),
+            ("/sign-in", SignInHandler, shared),
+            ("/sign-out", SignOutHandler, shared),
+            ("/static/(.*)", FileHandler, {"path": str(FOLDER / "static")}),
+        ],
+        default_handler_class=MissingHandler,
+        default_handler_args=shared,
+        compress_response=True,
+        cookie_prefix=prefix,
+        cookie_secret=secrets.token_hex(32),
+        xsrf_cookies=True,
+        xsrf_cookie_name=f"{prefix}-token",
+        xsrf_cookie_kwargs={"httponly": True, "samesite": "Lax", "secure": bool(options.cert_file)},
+        # Turn off Tornado's access log, because the handlers log their own failures.
+        log_function=lambda handler: None,
+    )

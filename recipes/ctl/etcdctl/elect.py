@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import signal
+import threading
 from collections.abc import Iterator
+from types import FrameType
 
 from kvserver.errors import CompactedError
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes.ctl.core.arguments import split_program
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
-from recipes.ctl.core.interrupts import Interrupts
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.resuming_watches import next_events
 from recipes.ctl.core.transport import CallError, Client
 from recipes.ctl.etcdctl.lock import acquire, owner_of
 from recipes.locks.keys import is_candidate
 from recipes.locks.leased_range import LeaseSearch
+
+Handler = signal.Handlers | int | None
 
 
 def run(invocation: Invocation) -> None:
@@ -41,7 +45,7 @@ def run(invocation: Invocation) -> None:
     if campaigns:
         acquire(invocation, invocation.args[1] if len(names) == 2 else owner, program)
         return
-    with Interrupts(client) as interrupts:
+    with _Interrupts(client) as interrupts:
         try:
             _observe(invocation, client)
         except CallError as error:
@@ -116,3 +120,37 @@ def _first_leader(client: Client, prefix: bytes, revision: int) -> tuple[int, kv
 def _show(invocation: Invocation, header: rpc_pb2.ResponseHeader, leader: kv_pb2.KeyValue) -> None:
     invocation.printer().get(rpc_pb2.RangeResponse(header=header, kvs=[leader]))
     invocation.stdout.flush()
+
+
+class _Interrupts:
+    """Context manager that catches SIGINT and SIGTERM and wakes the client, so that a leader can resign.
+
+    It does nothing outside the main thread.
+
+    Attributes:
+        seen: Whether a signal was received.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self.seen = False
+        self._client = client
+        self._before: dict[int, object] = {}
+        self._wakeup = -1
+
+    def __enter__(self) -> _Interrupts:
+        if threading.current_thread() is threading.main_thread():
+            self._wakeup = signal.set_wakeup_fd(self._client.wake_descriptor(), warn_on_full_buffer=False)
+            for number in (signal.SIGINT, signal.SIGTERM):
+                self._before[number] = signal.signal(number, self._take)
+        return self
+
+    def _take(self, number: int, frame: FrameType | None) -> None:
+        self.seen = True
+        self._client.interrupted = True
+
+    def __exit__(self, *failure: object) -> None:
+        self._client.interrupted = False
+        if self._before:
+            signal.set_wakeup_fd(self._wakeup)
+        for number, handler in self._before.items():
+            signal.signal(number, handler)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""``member add``, ``remove``, ``update``, ``list`` and ``promote``."""
+"""``member add``, ``remove``, ``update``, ``list`` and ``promote``, and ``cluster resize`` for self-healing clusters."""
 
 from __future__ import annotations
 
@@ -6,15 +6,22 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
+from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
+from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.flags import linearizable
 from recipes.ctl.core.gotext import parse_int
 from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.printers.rows import MEMBER_HEADER, member_rows
+from recipes.ctl.core.printers.table import TablePrinter
 from recipes.ctl.core.transport import CallError
-from recipes.ctl.etcdctl.cluster import REPORT_TIMEOUT_SECONDS, fetch_report, print_members, print_waiting
 
 Response = TypeVar("Response", bound=Message)
+
+
+REPORT_TIMEOUT_SECONDS = 0.5
+"""Timeout for fetching the cluster's report after a failed call."""
 
 
 def _call(invocation: Invocation, method: str, request: Message, response_type: type[Response]) -> Response:
@@ -32,9 +39,9 @@ def list_members(invocation: Invocation) -> None:
             "Cluster/MemberList", request, rpc_pb2.MemberListResponse, invocation.timeout
         )
     except CallError as error:
-        print_waiting(invocation, fetch_report(invocation, REPORT_TIMEOUT_SECONDS))
+        _print_waiting(invocation, _fetch_report(invocation, REPORT_TIMEOUT_SECONDS))
         raise CommandError(EXIT_ERROR, str(error)) from None
-    print_members(invocation, response)
+    _print_members(invocation, response)
 
 
 def add(invocation: Invocation) -> None:
@@ -101,3 +108,58 @@ def _member_id(invocation: Invocation) -> int:
         return parse_int(invocation.words[0], 16, unsigned=True)
     except ValueError as error:
         raise bad_args(f"bad member ID arg ({error}), expecting ID in Hex") from None
+
+
+def resize(invocation: Invocation) -> None:
+    """Set the number of voters, and print what the cluster is waiting for."""
+    words = invocation.words
+    if len(words) != 1 or not words[0].isdecimal() or len(words[0]) > 3:
+        raise bad_args("cluster resize needs the number of voters, such as 3 or 5")
+    request = ResizeRequest(size=int(words[0]))
+    try:
+        report = invocation.client().call("/kvserverpb.Healing/Resize", request, ReportResponse, invocation.timeout)
+    except CallError as error:
+        if error.code == Code.UNIMPLEMENTED:
+            raise CommandError(
+                EXIT_ERROR, "this cluster is not self-healing; use 'member add' and 'member remove'"
+            ) from None
+        raise CommandError(EXIT_ERROR, error.message) from None
+    invocation.line(f"Cluster size set to {report.size}")
+    _print_waiting(invocation, report)
+
+
+def _fetch_report(invocation: Invocation, seconds: float) -> ReportResponse:
+    """Return the cluster's self-healing report. It is empty for etcd and any other server that provides none."""
+    try:
+        return invocation.client().call("/kvserverpb.Healing/Report", ReportRequest(), ReportResponse, seconds)
+    except CallError:
+        return ReportResponse()
+
+
+def _print_members(invocation: Invocation, response: rpc_pb2.MemberListResponse) -> None:
+    """Print the members. For a self-healing cluster, the human-readable formats add a role column."""
+    printer = invocation.printer()
+    report = _fetch_report(invocation, invocation.timeout) if printer.name in ("simple", "table") else ReportResponse()
+    if not report.size:
+        printer.member_list(response)
+        return
+    rows = [[*row, _role(member, report)] for row, member in zip(member_rows(response), response.members, strict=True)]
+    if isinstance(printer, TablePrinter):
+        printer.table([*MEMBER_HEADER, "Role"], rows)
+    else:
+        for row in rows:
+            invocation.line(", ".join(row))
+    _print_waiting(invocation, report)
+
+
+def _print_waiting(invocation: Invocation, report: ReportResponse) -> None:
+    """Print what the cluster is waiting for. Uses standard error, because scripts expect one line per member."""
+    for reason in report.waiting:
+        invocation.eprint(f"Waiting: {reason}")
+
+
+def _role(member: rpc_pb2.Member, report: ReportResponse) -> str:
+    role = "spare" if member.isLearner else "leader" if report.leader == member.ID else "voter"
+    return (
+        f"{role} (silent for {report.silent_seconds[member.ID]:.0f} s)" if member.ID in report.silent_seconds else role
+    )

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from kvserver import errors, limits
-from kvserver.auth import lease_access
+from kvserver.auth import requests
 from kvserver.auth.requests import RequestChecks
 from kvserver.auth.store import READ, READWRITE, WRITE, AuthStore, Identity
 from kvserver.lease import Lessor
@@ -51,13 +51,13 @@ class Shop:
 def scanned(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """The keys that checks of leases have looked at."""
     keys: list[bytes] = []
-    first_denied = lease_access._first_denied
+    first_denied = requests._first_denied
 
     def recorded(store, who, some, write):
         keys.extend(some)
         return first_denied(store, who, some, write)
 
-    monkeypatch.setattr(lease_access, "_first_denied", recorded)
+    monkeypatch.setattr(requests, "_first_denied", recorded)
     return keys
 
 
@@ -146,7 +146,7 @@ def test_before_format_5_a_permitted_range_from_the_first_key_to_the_last_permit
     shop = Shop(0)
     for key in (b"a/1", b"b/other", last_key):
         shop.lessor.attach(LEASE, key)
-    check = partial(lease_access.check_lease_before_format_5, shop.store, write=True)
+    check = partial(requests.check_lease_before_format_5, shop.store, write=True)
     assert verdict(check, Identity("shop", shop.store.revision), shop.lessor.find(LEASE)) is expected
 
 

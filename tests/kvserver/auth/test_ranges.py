@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.auth.ranges import KeyRanges
+from kvserver.auth.store import KeyRanges
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
 
 KEYS = st.text("abc", min_size=1, max_size=3).map(str.encode)

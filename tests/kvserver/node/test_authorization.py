@@ -9,7 +9,7 @@ import pytest
 from google.protobuf.message import Message
 
 from kvserver import errors, limits
-from kvserver.api.methods import build_methods
+from kvserver.api import build_methods
 from kvserver.auth.store import READ, READWRITE
 from kvserver.auth.tokens import digest_of
 from kvserver.errors import Code, KvError

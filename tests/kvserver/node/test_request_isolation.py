@@ -10,7 +10,7 @@ import pytest
 from google.protobuf.message import Message
 
 from kvserver import errors
-from kvserver.api.methods import build_methods
+from kvserver.api import build_methods
 from kvserver.auth.tokens import digest_of
 from kvserver.mvcc import Store
 from kvserver.mvcc.requests import ChargePart

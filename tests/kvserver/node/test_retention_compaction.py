@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.node.core.retention_compaction import AutoCompactor
+from kvserver.node.core.background_tasks import AutoCompactor
 from kvserver.proto import rpc_pb2 as pb
 from tests.kvserver.node.cluster import running
 from tests.kvserver.node.shell import Shell, Ticket, put

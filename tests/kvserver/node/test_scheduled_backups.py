@@ -18,7 +18,7 @@ from kvserver import limits
 from kvserver.bbolt.contents import Contents
 from kvserver.config import Config
 from kvserver.errors import ConfigError
-from kvserver.node import backup_volume, scheduled_backups
+from kvserver.node import scheduled_backups
 from kvserver.node.scheduled_backups import Backups, check_directory
 from kvserver.server import Server
 from tests.kvserver.bbolt.stores import file_of, store_of

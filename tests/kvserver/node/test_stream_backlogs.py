@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvserver import limits
-from kvserver.node.stream_backlogs import StreamBacklogs
+from kvserver.node.authorization import StreamBacklogs
 
 MESSAGE = bytes(100)
 ROOM = 5

@@ -3,7 +3,7 @@
 import pytest
 
 from kvserver.web.exchange import ParsedHeaders
-from kvserver.web.origins import may_call
+from kvserver.web.routing import may_call
 
 
 @pytest.mark.parametrize(

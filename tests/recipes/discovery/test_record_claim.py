@@ -11,7 +11,7 @@ import pytest_asyncio
 from kvserver.errors import Code
 from recipes import Client, ClientError, Group, Registration, Registry, UnavailableError
 from recipes.client.txn import Put
-from recipes.discovery.record_claim import RecordClaim
+from recipes.discovery.registration import RecordClaim
 from recipes.testing import expire_session
 from tests.recipes.discovery.interception import watching
 from tests.recipes.leases import in_use, revoke_unannounced

@@ -328,7 +328,7 @@ async def test_view_that_opens_before_its_creating_thread_continues_counts_as_op
 
         asyncio.run_coroutine_threadsafe(run(), loop).result(SECONDS_MAX)
 
-    monkeypatch.setattr("recipes.discovery.opening.post_unless_closed", post_and_wait)
+    monkeypatch.setattr("recipes.discovery.discovery.post_unless_closed", post_and_wait)
     view = Discovery(client, "web")
     await asyncio.to_thread(internals.open_soon, view, asyncio.get_running_loop())
     is_opening = internals.is_opening(view)

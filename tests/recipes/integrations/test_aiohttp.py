@@ -146,8 +146,8 @@ async def test_aiohttp_inner_middleware_timeout_before_sending_ejects_no_instanc
 def test_aiohttp_calls_fail_over_when_its_private_api_is_unavailable(
     cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.discovery.routing.aiohttp_internals.TIMER", "renamed")
-    monkeypatch.setattr("recipes.discovery.routing.aiohttp_internals.FREE_CONNECTIONS", "renamed")
+    monkeypatch.setattr("recipes.integrations.aiohttp.TIMER", "renamed")
+    monkeypatch.setattr("recipes.integrations.aiohttp.FREE_CONNECTIONS", "renamed")
     good = backend()
     register(cluster, f"127.0.0.1:{refusing_port()}", backend("drop").address, good.address)
     with calling("aiohttp", cluster) as caller:

@@ -18,8 +18,8 @@ from aiohttp.test_utils import RawTestServer
 
 from recipes import NoInstanceError, Service, sync
 from recipes._core import problems
-from recipes.discovery import missed_calls
-from recipes.discovery.missed_calls import LASTING_SECONDS, QUIET_SECONDS
+from recipes.discovery import discovery
+from recipes.discovery.discovery import LASTING_SECONDS, QUIET_SECONDS
 from recipes.discovery.routing import resolver
 from recipes.errors import ClientError
 from recipes.integrations.aiohttp import Middleware
@@ -40,7 +40,7 @@ METHOD = "/t.Stock/Get"
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    clock.control(monkeypatch, missed_calls, problems)
+    clock.control(monkeypatch, discovery, problems)
     monkeypatch.setattr("recipes.service.runtime.now", problems.now)
     return clock
 

@@ -65,7 +65,7 @@ def stack() -> Iterator[ExitStack]:
 @pytest.fixture(autouse=True)
 def _patient_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
     """On an overloaded machine, a suggestion or a healthy instance must not be skipped."""
-    monkeypatch.setattr("recipes.discovery.similar_service.LOOKUP_SECONDS", 60)
+    monkeypatch.setattr("recipes.discovery.internals.LOOKUP_SECONDS", 60)
     monkeypatch.setattr("recipes.discovery.routing.grpc_call.CONNECT_SECONDS_MAX", 60)
 
 

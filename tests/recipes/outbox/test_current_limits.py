@@ -6,7 +6,7 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, UnavailableError
-from recipes.integrations._outbox import current_limits
+from recipes.integrations._outbox import transfer as transfer_module
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy
 from recipes.pubsub.txn_writes import TopicLimits
@@ -71,7 +71,7 @@ def test_limits_of_a_waiting_row_apply_only_where_they_are_higher(release, of_ro
 
 
 def test_row_of_a_running_program_lowers_the_limits(release, monkeypatch):
-    monkeypatch.setattr(current_limits, "FRESH_MS", 600_000)
+    monkeypatch.setattr(transfer_module, "FRESH_MS", 600_000)
     release(keep_messages=50).svc.publish("events", "direct")
     writer, relay = release(keep_messages=2), release()
     transfer = relay.transfer()
@@ -100,7 +100,7 @@ def test_row_waits_for_the_recorded_limits_unless_the_relay_may_not_read_them(re
     assert relay.stored() == ["waiting"]
 
 
-def limit_for(limits: current_limits.CurrentLimits, created_ms: int) -> int:
+def limit_for(limits: transfer_module.CurrentLimits, created_ms: int) -> int:
     """Return the limit that applies to a row whose writer keeps two messages."""
     return run(limits.of("events", TopicLimits(2, None, None, ""), created_ms)).keep_messages
 
@@ -108,16 +108,16 @@ def limit_for(limits: current_limits.CurrentLimits, created_ms: int) -> int:
 @pytest.mark.parametrize("now_ms", [10_500, 60_000], ids=["new relay", "running relay"])
 def test_row_is_trusted_only_if_it_is_fresh_and_newer_than_the_relays_first_read(release, now_ms):
     release(keep_messages=50).svc.publish("events", "direct")
-    limits = current_limits.CurrentLimits(release().svc)
+    limits = transfer_module.CurrentLimits(release().svc)
     limits.note_read(10_000)
     limits.note_read(now_ms)
-    newest_old_ms = max(10_000, now_ms - current_limits.FRESH_MS)
+    newest_old_ms = max(10_000, now_ms - transfer_module.FRESH_MS)
     assert [limit_for(limits, newest_old_ms + later) for later in (0, 1)] == [50, 2]
 
 
 def test_recorded_limits_are_read_once_for_each_batch(release):
     release(keep_messages=50).svc.publish("events", "direct")
-    limits = current_limits.CurrentLimits(release().svc)
+    limits = transfer_module.CurrentLimits(release().svc)
     limits.note_read(10_000)
     assert limit_for(limits, 1) == 50
     release(keep_messages=70).svc.publish("events", "direct")
@@ -128,5 +128,5 @@ def test_recorded_limits_are_read_once_for_each_batch(release):
 
 def test_rows_prefix_is_kept_unless_the_other_limits_apply_entirely():
     other = TopicLimits(5, None, 60, "other")
-    assert current_limits._widest(TopicLimits(2, None, 60, "own"), other) == other
-    assert current_limits._widest(TopicLimits(2, None, 90, "own"), other) == TopicLimits(5, None, 90, "own")
+    assert transfer_module._widest(TopicLimits(2, None, 60, "own"), other) == other
+    assert transfer_module._widest(TopicLimits(2, None, 90, "own"), other) == TopicLimits(5, None, 90, "own")

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from recipes.client import server_clock
-from recipes.integrations._outbox import due_times, rows, tables, transfer
+from recipes.integrations._outbox import rows, tables, transfer
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy
 from recipes.sync.bridge import run

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.integrations._outbox import due_times
+from recipes.integrations._outbox import transfer
 from recipes.integrations._outbox.rows import Envelope
 
 
@@ -23,6 +23,6 @@ async def test_slow_query_does_not_shift_a_due_time_if_the_clocks_agree(monkeypa
         seconds += 10
         return (seconds - 5) * 1000
 
-    monkeypatch.setattr(due_times, "servers_now", servers_now)
-    times = due_times.DueTimes(Mock(), Mock(call=read_clock_slowly), Mock())
+    monkeypatch.setattr(transfer, "servers_now", servers_now)
+    times = transfer.DueTimes(Mock(), Mock(call=read_clock_slowly), Mock())
     assert await times.due_ms(Mock(created_ms=990_000), Envelope("task", "mail", "", {}, delay=60)) == 1_050_000

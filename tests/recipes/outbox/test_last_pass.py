@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from recipes.errors import UnavailableError
-from recipes.integrations._outbox import last_pass, relay, transfer
+from recipes.integrations._outbox import relay, transfer
 from tests.recipes.outbox.shop import rejecting_batches
 from tests.support.waiting import SECONDS_MAX, until
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("no_checks")
 
 @pytest.fixture(autouse=True)
 def _patient_stop(monkeypatch) -> None:
-    monkeypatch.setattr(last_pass, "STEP_SECONDS_MAX", SECONDS_MAX)
+    monkeypatch.setattr(relay, "STEP_SECONDS_MAX", SECONDS_MAX)
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import recipes
 from recipes.integrations.sqlalchemy import AsyncOutbox
-from recipes.integrations.sqlalchemy._isolation import background_mode
+from recipes.integrations.sqlalchemy._engines import background_mode
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow

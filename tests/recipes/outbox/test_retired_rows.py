@@ -9,7 +9,6 @@ from unittest.mock import AsyncMock
 import pytest
 from sqlalchemy import event
 
-from recipes.integrations._outbox import retired_rows
 from recipes.integrations._outbox import transfer as transfer_module
 from recipes.integrations._outbox.tables import DatabaseError
 from recipes.integrations._outbox.transfer import REPLICA_WAIT_SECONDS, StaleReadError, SupersededError
@@ -110,7 +109,7 @@ def test_stale_row_is_not_sent_if_the_primary_cannot_be_asked(shop):
 
 
 def test_only_the_latest_rows_are_remembered(shop, monkeypatch):
-    monkeypatch.setattr(retired_rows, "REMEMBERED_ROWS_MAX", 2)
+    monkeypatch.setattr(transfer_module, "REMEMBERED_ROWS_MAX", 2)
     shop.publish_without_wakeup("1", "2", "3")
     rows = shop.outbox._writer._tables.rows([1, 2, 3])
     run(shop.transfer().step())

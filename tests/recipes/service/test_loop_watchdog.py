@@ -14,7 +14,7 @@ from kvserver.errors import Code
 from recipes import Client, Service, Session, sync
 from recipes._runtime.event_loops.background import lease_loop
 from recipes._runtime.event_loops.cross_thread import run_blocking
-from recipes.ctl.inventory.problems import read_problems
+from recipes.ctl.inventory.workers import read_problems
 from recipes.errors import client_error
 from recipes.service.monitoring import loop_watchdog, problem_record
 from recipes.service.monitoring.loop_watchdog import BLOCKED_SECONDS, CHECKS

@@ -25,8 +25,7 @@ from recipes.client.transport.permission_advice import Need
 from recipes.client.transport.permission_errors import _needs
 from recipes.client.transport.watch import WatchHub
 from recipes.config.internals import keys_read_by
-from recipes.integrations._outbox.current_limits import CurrentLimits
-from recipes.integrations._outbox.transfer import Transfer
+from recipes.integrations._outbox.transfer import CurrentLimits, Transfer
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.prefix_subscriber import PrefixSubscriber
 from recipes.service.base import BaseService

@@ -20,9 +20,8 @@ from kvserver.node.core.cluster_version import knows_format_4, knows_format_5
 from kvserver.node.core.quota import accounting
 from kvserver.node.core.quota.accounting import Budget, Usage
 from kvserver.node.core.quota.budgets import ClusterBudget, Limit, LimitKind, StoreState
-from kvserver.node.core.quota.pressure_compaction import PressureCompactor
+from kvserver.node.core.quota.pressure_compaction import PressureCompactor, UndoWindow
 from kvserver.node.core.quota.stall_detector import STALLED, StallDetector
-from kvserver.node.core.quota.undo_window import UndoWindow
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.transport import Done, Propose, Result
 from kvserver.proto.rpc_pb2 import NOSPACE, AlarmRequest, CompactionRequest

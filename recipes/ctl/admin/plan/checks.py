@@ -6,8 +6,7 @@ from typing import Any
 
 from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
-from recipes.ctl.admin.plan.advice import advice_on
-from recipes.ctl.admin.plan.findings import Plan
+from recipes.ctl.admin.plan.findings import Advice, Plan
 from recipes.ctl.admin.plan.groups import GroupCheck
 from recipes.ctl.admin.plan.handlers import Deployed, compare_handlers, read_deployed
 from recipes.ctl.admin.plan.locks import check_locks
@@ -21,7 +20,13 @@ from recipes.ctl.admin.plan.worker_imports import check_worker_imports
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.service.base import BaseService
 from recipes.service.internals import recipe_uses, topics_of
+from recipes.service.omitted_arguments import Argument, OmittedArguments
 from recipes.service.topics.subscription_record import BroadcastSubscription, Subscription
+
+_RISKS_AND_REMEDIES: dict[Argument, tuple[str, str]] = {
+    "handler_timeout": ("a call that hangs is never stopped", "Pass timeout=, or timeout=None to accept that."),
+    "lock_timeout": ("a call may wait for the lock forever", "Pass timeout=, or timeout=None to accept that."),
+}
 
 
 async def make_plan(service: BaseService[Any], target: str, old_name: str) -> Plan:
@@ -36,7 +41,7 @@ async def make_plan(service: BaseService[Any], target: str, old_name: str) -> Pl
     topics = topics_of(service)
     uses = recipe_uses(service)
     names = {service.name, runtime.first_name, old_name or service.name}
-    plan = Plan(advice=advice_on(runtime.omitted))
+    plan = Plan(advice=_advice_on(runtime.omitted))
 
     deployed = await _read_renamed(plan, client, old_name) if old_name else {}
     with plan.checking("the deployed handlers"):
@@ -89,3 +94,12 @@ async def _read_renamed(plan: Plan, client: Client, old_name: str) -> Deployed:
     if not deployed:
         raise bad_args(f"no worker of a service {old_name!r} has run in this namespace: correct --renamed-from")
     return deployed
+
+
+def _advice_on(omitted: OmittedArguments) -> list[Advice]:
+    """Return one item for each argument that some declaration omits."""
+    return [
+        Advice(argument, sorted(omitted.subjects[argument]), risk, remedy)
+        for argument, (risk, remedy) in _RISKS_AND_REMEDIES.items()
+        if argument in omitted.subjects
+    ]

@@ -5,17 +5,23 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 
 from recipes._runtime.arguments import author
+from recipes.client.types import Json
 from recipes.config.admin.command_store import CommandStore
 from recipes.config.admin.config_form import recorded_form
 from recipes.config.admin.processes import ProcessList
-from recipes.config.admin.stored_bases import merged_view
+from recipes.config.admin.stored_bases import MergedView, merged_view
+from recipes.config.documents.document import Path
 from recipes.config.documents.history import Action, ConfigVersion
 from recipes.config.documents.rollout import StagedRelease, describe_outdated, describe_reach
+from recipes.config.flags import Flag, flag_from_fields
 from recipes.config.internals import kept_version
 from recipes.config.json_schema.bases import dependents_in
+from recipes.config.json_schema.schema import Schema, field_paths, is_flag
+from recipes.config.model.presets import lost_presets, shared_default
 from recipes.config.reader import HISTORY_VERSIONS
 from recipes.config.reporting.reports import ConfigRefusal
 from recipes.config.reporting.status import notes_on
@@ -24,10 +30,9 @@ from recipes.ctl.console.confirmation import ask
 from recipes.ctl.console.diff import Line, compare
 from recipes.ctl.console.formatting import many, readable
 from recipes.ctl.console.jsontext import pretty_print
-from recipes.ctl.console.pages.flags import read_flags, requested_change, unswitchable
 from recipes.ctl.console.pagination import paged
 from recipes.ctl.console.request_context import Done, Page, RequestContext, WatchTarget
-from recipes.ctl.console.urls import RequestError
+from recipes.ctl.console.urls import Query, RequestError
 from recipes.ctl.inventory.configurations import below, locate
 from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 
@@ -59,7 +64,7 @@ async def show(ctx: RequestContext) -> Page:
     processes = await listing.read()
     readers = sorted((one.status for one in processes), key=lambda one: one.state in ("current", "canary"))
     merged = await merged_view(store)
-    flags = read_flags(merged)
+    flags = _read_flags(merged)
     listed_readers, pager = paged(ctx, readers)
     details: dict[str, object] = {
         "key": key,
@@ -83,7 +88,7 @@ async def show(ctx: RequestContext) -> Page:
         ],
         "lines": [] if staged is None else _canary_diff(store, current, staged),
         "flags": flags,
-        "unswitchable": unswitchable(flags, merged, (await store.related()).own.inherited, current is not None),
+        "unswitchable": _unswitchable(flags, merged, (await store.related()).own.inherited, current is not None),
         "merged": merged,
         "is_base": bool(dependents_in(merged.schema)),
         "outdated": _outdated(store, current, staged),
@@ -224,8 +229,8 @@ async def change(ctx: RequestContext) -> Page | Done:
     if ctx.form.text("flag"):
         warnings: list[str] = []
         store = await store_of(ctx, warnings.append)
-        field, value = requested_change(ctx.form)
-        if ctx.form.text("flag") not in read_flags(await merged_view(store)):
+        field, value = _requested_change(ctx.form)
+        if ctx.form.text("flag") not in _read_flags(await merged_view(store)):
             raise RequestError("This feature flag no longer exists.", 404)
         done = f"{field} to {json.dumps(value).removesuffix('.0')}"
         version = await store.update({field: value}, why=f"set {done}", who=who(ctx))
@@ -277,3 +282,57 @@ async def _end_rollout(ctx: RequestContext) -> Page | Done:
     if question is not None:
         return question
     return await publish_result(ctx, store, await store.promote(why=why, who=who(ctx)), "Promoted to all instances.")
+
+
+def _read_flags(view: MergedView) -> dict[str, Flag]:
+    """Return the valid flags of a configuration by dotted name. The stored schema says which fields are flags."""
+    if view.problems:
+        return {}
+    schema = view.schema
+    plain = view.document
+    flags: dict[str, Flag] = {}
+    for pattern in (path[:-1] for path in field_paths(schema) if path[-1] == "enabled"):
+        for path, stored in _matches(plain, pattern, ()):
+            fields = shared_default(schema, plain, path) or {} if stored is None else stored
+            if _is_flag(schema, path) and isinstance(fields, dict):
+                # Skip an invalid flag. The page already shows that it was rejected.
+                with suppress(ValueError):
+                    flags[".".join(path)] = flag_from_fields(fields)
+    return flags
+
+
+def _unswitchable(flags: Iterable[str], view: MergedView, inherited: Json, is_stored: bool) -> set[str]:
+    """Return the flags that cannot be stored alone, because that would reset other values that the program declares."""
+    stored = view.document if is_stored else None
+    return {name for name in flags if lost_presets(view.schema, stored, [(*name.split("."), "enabled")], inherited)}
+
+
+def _is_flag(schema: Schema, path: Path) -> bool:
+    return not any("." in name for name in path) and is_flag(schema, path)
+
+
+def _matches(plain: Json, pattern: Path, path: Path) -> Iterator[tuple[Path, Json]]:
+    """Yield the paths that match a pattern, each with its stored value or None."""
+    if not pattern:
+        yield path, plain
+        return
+    names = [pattern[0]]
+    if pattern[0] == "*":
+        names = list(plain) if isinstance(plain, dict) else []
+    for name in names:
+        yield from _matches(plain.get(name) if isinstance(plain, dict) else None, pattern[1:], (*path, name))
+
+
+def _requested_change(form: Query) -> tuple[str, bool | float]:
+    """Return the dotted name and the new value of the field that a flag's form changes.
+
+    Raises:
+        RequestError: The percentage is invalid.
+    """
+    name = form.text("flag")
+    if form.text("enabled"):
+        return f"{name}.enabled", form.text("enabled") == "true"
+    try:
+        return f"{name}.percent", Flag(percent=float(form.text("percent"))).percent
+    except ValueError:
+        raise RequestError("Enter a percentage of users from 0 to 100.") from None

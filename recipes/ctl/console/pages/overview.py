@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
 
 from recipes._runtime.lifecycle import first_of
-from recipes.ctl.console import charts
 from recipes.ctl.console.error_pages import requires_sign_in
 from recipes.ctl.console.recipe_alerts import NAMESPACES_MAX, summary
 from recipes.ctl.console.request_context import Page, RequestContext
@@ -21,6 +23,9 @@ PATIENCE_SECONDS = 0.25
 
 ALERTS_MAX = 50
 """The maximum number of alerts shown, most severe first."""
+
+
+WIDTH, HEIGHT = 300, 48
 
 
 async def show(ctx: RequestContext) -> Page:
@@ -55,7 +60,7 @@ async def _read(ctx: RequestContext, *, with_keys: bool) -> Page:
     is_looking = live is not None and not live.tried.is_set()
     samples = list(monitor.samples)
     seconds = INTERVAL_SECONDS * SAMPLES_MAX
-    changes = charts.rates([(sample.at, sample.revision) for sample in samples])
+    changes = _rates([(sample.at, sample.revision) for sample in samples])
     answers = [(sample.at, sample.response_seconds) for sample in samples]
     sizes = [(sample.at, float(sample.size_bytes)) for sample in samples]
     statuses = monitor.statuses
@@ -72,8 +77,72 @@ async def _read(ctx: RequestContext, *, with_keys: bool) -> Page:
         "fullest": fullest,
         "rate": changes[-1][1] if changes else 0.0,
         "newest_index": max((status.raft_index for status in statuses), default=0),
-        "changes": charts.line(changes, seconds, least=10.0),
-        "answers": charts.line(answers, seconds, least=0.005),
-        "sizes": charts.line(sizes, seconds),
+        "changes": _sparkline(changes, seconds, least=10.0),
+        "answers": _sparkline(answers, seconds, least=0.005),
+        "sizes": _sparkline(sizes, seconds),
     }
     return Page("overview.html", "Overview", values, every=EVERY_SECONDS)
+
+
+@dataclass(frozen=True, slots=True)
+class _Sparkline:
+    """A sparkline.
+
+    Attributes:
+        points: SVG coordinates in a box of :data:`WIDTH` by :data:`HEIGHT`.
+        most: The value at the top edge.
+    """
+
+    points: str
+    most: float
+
+    def svg(self, label: str) -> str:
+        """Return the SVG element.
+
+        Args:
+            label: The accessible name. It is not escaped, so never pass text from the store.
+        """
+        if not self.points:
+            return f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" aria-hidden="true"></svg>'
+        first, last = self.points.partition(",")[0], self.points.rpartition(" ")[2].partition(",")[0]
+        area = f"{first},{HEIGHT} {self.points} {last},{HEIGHT}"
+        return (
+            f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" preserveAspectRatio="none" role="img" aria-label="{label}">'
+            f'<polygon points="{area}"/><polyline points="{self.points}"/></svg>'
+        )
+
+
+def _sparkline(samples: Sequence[tuple[float, float]], seconds: float, *, least: float = 0.0) -> _Sparkline:
+    """Return a sparkline with the newest sample at the right edge.
+
+    Args:
+        samples: Pairs of time in seconds and value.
+        seconds: The width of the time window.
+        least: The minimum value of the top edge, which keeps noise near zero flat.
+
+    >>> _sparkline([(0, 0.0), (30, 5.0), (60, 10.0)], 60).points
+    '0,47 150,24 300,1'
+    """
+    if not samples:
+        return _Sparkline("", least)
+    most = max(least, *(value for _, value in samples)) or 1.0
+    end = samples[-1][0]
+    points = " ".join(
+        f"{WIDTH * (1 - (end - when) / seconds):.0f},{HEIGHT - 1 - value / most * (HEIGHT - 2):.0f}"
+        for when, value in samples
+        if end - when <= seconds
+    )
+    return _Sparkline(points, most)
+
+
+def _rates(samples: Sequence[tuple[float, int]]) -> list[tuple[float, float]]:
+    """Return a counter's rate per second between consecutive samples.
+
+    >>> _rates([(0, 10), (2, 30), (4, 30)])
+    [(2, 10.0), (4, 0.0)]
+    """
+    return [
+        (after[0], max(0, after[1] - before[1]) / (after[0] - before[0]))
+        for before, after in pairwise(samples)
+        if after[0] > before[0]
+    ]

@@ -1,12 +1,14 @@
-"""Queue pages: item counts, claims and dead letters."""
+"""Queue pages: item counts, claims, dead letters, and the form that pauses a queue."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 
+from recipes._runtime.arguments import plain_name
 from recipes.ctl.console.confirmation import SEEN, ask, is_confirmed
 from recipes.ctl.console.formatting import many, visible
+from recipes.ctl.console.pages.configurations import who
 from recipes.ctl.console.pages.jobs import valid_arguments, with_previews
 from recipes.ctl.console.pagination import cursor_pager, paged
 from recipes.ctl.console.recipe_alerts import elsewhere
@@ -19,16 +21,18 @@ from recipes.ctl.inventory.backlogs.queues import claims, queue_names
 from recipes.ctl.inventory.live.queue_activity import read_states
 from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.inventory.reading.leases import lease_ttls
+from recipes.ctl.inventory.reading.names import is_unknown_queue
 from recipes.ctl.inventory.summaries import brief
 from recipes.ctl.operations.jobs import discard_dead, retry_dead, run_retries_now
 from recipes.jobs.queue.keys import DEAD, QUEUES
 from recipes.jobs.queue.listing import read_page
+from recipes.jobs.queue.pause import pause_queue, resume_queue
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX
 from recipes.jobs.queue.store import QueueStore
 
 
 async def show(ctx: RequestContext) -> Page:
-    """Show all queues, or one queue with its claims and dead letters."""
+    """Show all queues, or one queue with its claims, dead letters, and the form that pauses a queue."""
     name = ctx.query.text("queue")
     if not name:
         names, pager = paged(ctx, await queue_names(ctx.recipes))
@@ -117,3 +121,25 @@ async def change(ctx: RequestContext) -> Page | Done:
         return question
     count = await discard_dead(store, wanted, until=until)
     return Done(f"{many(count, 'item')} dropped.", address, has_failed=not count)
+
+
+async def pause_or_resume(ctx: RequestContext) -> Page | Done:
+    """Pause or resume a queue. Both are easy to undo, so only an unknown queue needs a confirmation."""
+    try:
+        name = plain_name("queue", ctx.query.text("queue"))
+    except ValueError as error:
+        raise RequestError(str(error)) from None
+    address = ctx.link("/queues", queue=name)
+    if ctx.form.text("do") == "pause":
+        question = f"Pause {visible(name)}, which has no items and no consumers?"
+        consequence = "Check the name and the namespace. A queue that gets this name later starts paused."
+        if await is_unknown_queue(ctx.recipes, name) and (
+            page := ask(ctx, question, consequence, button="Pause anyway")
+        ):
+            return page
+        await pause_queue(QueueStore(ctx.recipes, name), who(ctx))
+        return Done(f"Paused {visible(name)}.", address)
+    if ctx.form.text("do") == "resume":
+        await resume_queue(QueueStore(ctx.recipes, name))
+        return Done(f"Resumed {visible(name)}.", address)
+    raise RequestError("Missing or unknown action.")

@@ -25,8 +25,8 @@ from recipes.ctl.inventory.backlogs.topics import write_times
 from recipes.ctl.inventory.catalog import Catalog, Resource
 from recipes.ctl.inventory.live.live_catalog import LiveCatalog
 from recipes.ctl.inventory.live.queue_activity import states_in
-from recipes.ctl.inventory.problems import read_problems
 from recipes.ctl.inventory.reading.key_classifier import RecipeKind
+from recipes.ctl.inventory.workers import read_problems
 from recipes.errors import ClientError
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.monitoring.problem_record import ProcessProblem

@@ -22,8 +22,8 @@ from recipes.ctl.inventory.catalog import Catalog, Resource
 from recipes.ctl.inventory.live import statistics
 from recipes.ctl.inventory.live.live_catalog import LiveCatalog
 from recipes.ctl.inventory.live.queue_activity import states_in
-from recipes.ctl.inventory.problems import problems_in
 from recipes.ctl.inventory.reading.key_classifier import RecipeKind
+from recipes.ctl.inventory.workers import problems_in
 from recipes.jobs.cron.missed_runs import MISSED
 
 LOCKS_MAX = 100

@@ -9,8 +9,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 from unittest import mock
 
-from kvserver.cluster.autopilot.failure_detector import FailureDetector
-from kvserver.cluster.autopilot.policy import HealingPolicy
+from kvserver.cluster.autopilot.policy import FailureDetector, HealingPolicy
 from kvserver.cluster.bootstrap.formation import Formation
 from kvserver.raft.core import Raft
 from tests.campaigns.sim.forming.checker import RuleBrokenError

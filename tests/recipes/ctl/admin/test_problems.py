@@ -18,7 +18,7 @@ from recipes.ctl.cli import main
 from recipes.ctl.inventory.alerts import cluster_alerts, monitor
 from recipes.ctl.inventory.backlogs import group_state, queue_state
 from recipes.ctl.inventory.live.live_catalog import LiveCatalog
-from recipes.ctl.inventory.problems import read_problems
+from recipes.ctl.inventory.workers import read_problems
 from recipes.errors import UnavailableError
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.losses import loss_report

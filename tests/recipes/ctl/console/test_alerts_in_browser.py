@@ -23,8 +23,8 @@ from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.alerts.member_metrics import BackupState, MemberMetrics
 from recipes.ctl.inventory.alerts.monitor import MemberAlarm, Monitor
 from recipes.ctl.inventory.backlogs import backlog, group_state, queue_state
-from recipes.ctl.inventory.problems import read_problems
 from recipes.ctl.inventory.space import SpaceReport
+from recipes.ctl.inventory.workers import read_problems
 from recipes.jobs.cron.active_runs import FAILED
 from recipes.jobs.cron.missed_runs import MISSED
 from recipes.jobs.work.keys import results_prefix
