@@ -493,8 +493,8 @@ class _MemberState:
 class FailureDetector:
     """Tracks the liveness and progress of members during one leader's term.
 
-    The detector uses only observations from the current term and the local clock. A new leader therefore restarts every timer,
-    and clocks need not be synchronized.
+    The detector uses only observations from the current term and the local clock. A new leader therefore restarts every
+    timer, and clocks need not be synchronized.
 
     Args:
         lapse_seconds: How long a member may be silent or lagging and still count as alive.

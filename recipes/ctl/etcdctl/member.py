@@ -1,4 +1,4 @@
-"""``member add``, ``remove``, ``update``, ``list`` and ``promote``, and ``cluster resize`` for self-healing clusters."""
+"""``member add``, ``remove``, ``update``, ``list`` and ``promote``, and ``cluster resize``."""
 
 from __future__ import annotations
 

@@ -236,7 +236,7 @@ async def test_hung_volume_fails_backups_until_it_responds_again(
     tmp_path: Path, hang: Hang, call: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = Clock()
-    clock.control(monkeypatch, backup_volume)
+    clock.control(monkeypatch, scheduled_backups)
     hang.at(call)
     backups = Node().backups(tmp_path)
 

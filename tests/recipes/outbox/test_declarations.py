@@ -114,7 +114,7 @@ def test_due_time_does_not_depend_on_a_wrong_clock(open_shop, sqlite_url, monkey
     if clock == "database":
         set_database_clock(monkeypatch, error)
     else:
-        set_clock(monkeypatch, error, *([rows] if clock == "writer" else [server_clock, due_times]))
+        set_clock(monkeypatch, error, *([rows] if clock == "writer" else [server_clock, transfer]))
     shop = open_shop(sqlite_url)
     task = shop.svc.task(name="mail")(lambda: None)
     now = datetime.now(UTC)

@@ -19,7 +19,7 @@ from tests.recipes.ctl.console.form_client import FormClient
 @pytest.fixture(autouse=True)
 def _whole_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets pages wait for the survey, a search, members and instances, however busy the machine is."""
-    monkeypatch.setattr(sessions, "FIRST_SECONDS", 60)
+    monkeypatch.setattr(sessions, "FIRST_SCAN_SECONDS", 60)
     monkeypatch.setattr(search, "BATCH_SECONDS", 60)
     monkeypatch.setattr(versions, "REPLAY_SECONDS_MAX", 30)
     monkeypatch.setattr(monitor, "RESPONSE_SECONDS_MAX", 30)
