@@ -67,9 +67,10 @@ def test_service_call_retries_stop_at_the_attempt_limit_or_the_retry_budget(clus
         call, tried = Call(upstream, True), set()
         with pytest.raises(ConnectionResetError, match="service 'payments': attempted"):
             while True:
-                with call as instance:
-                    tried.add(instance)
-                    raise ConnectionResetError
+                tried.add(call.instance)
+                error = ConnectionResetError()
+                if not call.prepare_retry(error):
+                    raise error
         return len(tried)
 
     counts = [attempts() for _ in range(200)]

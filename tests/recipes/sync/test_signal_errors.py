@@ -69,8 +69,9 @@ def test_service_call_does_not_retry_a_wrapped_signal_handler_error() -> None:
 
     upstream = Mock(error=None, key_header=None, declared_headers={})
     upstream.view._acquire.return_value = (Mock(address="127.0.0.1:1"), {})
-    with pytest.raises(ConnectionError), Call(upstream, True):
+    with pytest.raises(ConnectionError) as raised:
         send()
+    assert not Call(upstream, True).prepare_retry(raised.value)
 
 
 def test_lease_keepalive_does_not_mistake_a_signal_handlers_error_for_a_closed_event_loop() -> None:
