@@ -1,4 +1,4 @@
-"""The Windows file system implementation, for development and tests.
+"""The Windows file system implementation, for development and tests. It is imported only on Windows.
 
 Files are flushed but directories are not, so acknowledged writes survive a process crash but not necessarily a power
 loss. Files inherit the permissions of their directory.

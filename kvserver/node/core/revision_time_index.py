@@ -1,4 +1,4 @@
-"""An index between revisions and wall-clock times. Sans-I/O: times are passed in.
+"""An index between revisions and wall-clock times. It stays in ``core``, whose import contract keeps it sans-I/O.
 
 Revisions never decrease from one sample to the next. Times do if the clock was set back. For a period without writes,
 only the first and last sample are kept.

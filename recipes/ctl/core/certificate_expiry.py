@@ -1,4 +1,6 @@
-"""Warns a long-running command of its client certificate's expiry. It may never reconnect until it is too late.
+"""Warns a long-running command of its client certificate's expiry. Only such commands import this module.
+
+The command may never reconnect until it is too late.
 
 The warning period is the last 30 days, or the last 8 % of a short-lived certificate's lifetime. The sidecar commands,
 ``lock``, ``elect``, ``metrics`` and ``console`` warn once it begins. A plain ``Client`` warns once, when it connects

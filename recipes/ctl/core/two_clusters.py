@@ -1,7 +1,7 @@
-"""Decides what a command does if ``KVCTL_ENDPOINTS`` and ``ETCDCTL_ENDPOINTS`` name different clusters.
+"""Handles a conflict between ``KVCTL_ENDPOINTS`` and ``ETCDCTL_ENDPOINTS``. It is imported only if there is one.
 
-kvctl cannot know which of the two was set for this command. So a command is refused unless it is in one of the sets
-below. A listed command prints a warning, and uses ``KVCTL_ENDPOINTS`` as the library does.
+If they name different clusters, kvctl cannot know which was set for this command. So a command is refused unless it is
+in one of the sets below. A listed command prints a warning, and uses ``KVCTL_ENDPOINTS`` as the library does.
 """
 
 from __future__ import annotations

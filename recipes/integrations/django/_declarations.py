@@ -1,4 +1,4 @@
-"""What a task backend declares, for ``kvctl plan`` and ``kvctl role grant-service``."""
+"""What a task backend declares, for ``kvctl plan`` and ``role grant-service``, which import it only for Django."""
 
 from __future__ import annotations
 

@@ -25,7 +25,8 @@ ALERTS_MAX = 50
 """The maximum number of alerts shown, most severe first."""
 
 
-SPARKLINE_WIDTH, SPARKLINE_HEIGHT = 300, 48
+WIDTH, HEIGHT = 300, 48
+"""The size of a sparkline, in SVG units."""
 
 
 async def show(ctx: RequestContext) -> Page:
@@ -89,7 +90,7 @@ class _Sparkline:
     """A sparkline.
 
     Attributes:
-        points: SVG coordinates in a box of :data:`SPARKLINE_WIDTH` by :data:`SPARKLINE_HEIGHT`.
+        points: SVG coordinates in a box of :data:`WIDTH` by :data:`HEIGHT`.
         most: The value at the top edge.
     """
 
@@ -103,11 +104,11 @@ class _Sparkline:
             label: The accessible name. It is not escaped, so never pass text from the store.
         """
         if not self.points:
-            return f'<svg viewBox="0 0 {SPARKLINE_WIDTH} {SPARKLINE_HEIGHT}" aria-hidden="true"></svg>'
+            return f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" aria-hidden="true"></svg>'
         first, last = self.points.partition(",")[0], self.points.rpartition(" ")[2].partition(",")[0]
-        area = f"{first},{SPARKLINE_HEIGHT} {self.points} {last},{SPARKLINE_HEIGHT}"
+        area = f"{first},{HEIGHT} {self.points} {last},{HEIGHT}"
         return (
-            f'<svg viewBox="0 0 {SPARKLINE_WIDTH} {SPARKLINE_HEIGHT}" preserveAspectRatio="none" role="img" aria-label="{label}">'
+            f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" preserveAspectRatio="none" role="img" aria-label="{label}">'
             f'<polygon points="{area}"/><polyline points="{self.points}"/></svg>'
         )
 
@@ -128,7 +129,7 @@ def _sparkline(samples: Sequence[tuple[float, float]], seconds: float, *, least:
     most = max(least, *(value for _, value in samples)) or 1.0
     end = samples[-1][0]
     points = " ".join(
-        f"{SPARKLINE_WIDTH * (1 - (end - when) / seconds):.0f},{SPARKLINE_HEIGHT - 1 - value / most * (SPARKLINE_HEIGHT - 2):.0f}"
+        f"{WIDTH * (1 - (end - when) / seconds):.0f},{HEIGHT - 1 - value / most * (HEIGHT - 2):.0f}"
         for when, value in samples
         if end - when <= seconds
     )

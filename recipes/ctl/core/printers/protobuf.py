@@ -1,4 +1,4 @@
-"""``-w protobuf``: the serialized response.
+"""``-w protobuf``: the serialized response. It is imported only for that format.
 
 For leases, etcdctl prints only the embedded header, and its consumers expect that.
 """
