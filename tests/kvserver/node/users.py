@@ -8,7 +8,7 @@ from typing import Any, cast
 from google.protobuf.message import Message
 
 from kvserver import errors
-from kvserver.api.methods import build_methods
+from kvserver.api import build_methods
 from kvserver.auth.store import READ, READWRITE
 from kvserver.auth.tokens import digest_of
 from kvserver.errors import KvError

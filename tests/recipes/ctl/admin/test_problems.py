@@ -15,7 +15,7 @@ from recipes._core.handlers import long_calls as _long_calls
 from recipes.ctl.inventory.alerts import cluster_alerts, monitor
 from recipes.ctl.inventory.backlogs import group_state, queue_state
 from recipes.ctl.inventory.live.live_catalog import LiveCatalog
-from recipes.ctl.inventory.problems import read_problems
+from recipes.ctl.inventory.workers import read_problems
 from recipes.errors import UnavailableError
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.losses import loss_report
