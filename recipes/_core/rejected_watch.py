@@ -8,7 +8,7 @@ import random
 from kvserver.errors import Code
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
-from recipes.client.transport.permission_advice import Need, grant_command
+from recipes.client.transport.permission_errors import Need, grant_command
 from recipes.errors import ClientError
 
 RETRY_SECONDS = 4.0

@@ -19,7 +19,6 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
 from recipes._core.metadata import encode_metadata
-from recipes._core.trace_headers import additions, by_lowercase_name
 from recipes._runtime.callables import comes_from_signal
 from recipes._runtime.instruments import Instruments, instruments, recorder_of, tracer
 from recipes._runtime.loggers import get_logger
@@ -38,6 +37,12 @@ T = TypeVar("T")
 Attributes = dict[str, str | int]
 
 _reported: set[type[Exception]] = set()
+
+LIST_MEMBERS_MAX = {"baggage": 180, "tracestate": 32}
+"""The W3C headers that are one list for all tools. A receiver may discard a longer list as a whole."""
+
+LIST_BYTES_MAX = 8192
+"""The same for the size of a list."""
 
 
 class HasHeaders(Protocol):
@@ -410,7 +415,7 @@ def _extract(headers: Mapping[str, str]) -> Context:
     with _contained():
         from opentelemetry import propagate
 
-        return propagate.extract(by_lowercase_name(headers), Context())
+        return propagate.extract(_by_lowercase_name(headers), Context())
     return Context()
 
 
@@ -418,7 +423,7 @@ def _own_span(headers: Mapping[str, str]) -> Span | None:
     """Return the span whose context the caller has put into the headers, if there is a valid one."""
     from opentelemetry import trace
 
-    others = by_lowercase_name(headers)
+    others = _by_lowercase_name(headers)
     # Leave out the baggage header, because parsing it would log warnings about entries that other tools have added.
     others.pop("baggage", None)
     if not others:
@@ -526,3 +531,56 @@ def _end(span: Span, error: BaseException | str | None) -> None:
             logger.debug("could not record a %s in its span: %r", type(error).__name__, failure)
     with _contained():
         span.end()
+
+
+def _by_lowercase_name(headers: Mapping[str, Any]) -> dict[str, str]:
+    """Return headers as propagators expect them. Repeated headers are joined, as in HTTP.
+
+    >>> _by_lowercase_name({"Baggage": "a=1", "baggage": b"b=2"})
+    {'baggage': 'a=1,b=2'}
+    """
+    found: dict[str, str] = {}
+    for name, value in headers.items():
+        text = value.decode("latin-1") if isinstance(value, bytes) else str(value)
+        key = (name.decode("latin-1") if isinstance(name, bytes) else str(name)).lower()
+        found[key] = f"{found[key]},{text}" if key in found else text
+    return found
+
+
+def additions(headers: Mapping[str, Any], carrier: Mapping[str, str], *, has_context: bool) -> dict[str, str]:
+    """Return the headers to set, in the caller's spelling, so that ``carrier`` is added to ``headers``.
+
+    Args:
+        headers: The caller's headers. Their values and list members win.
+        carrier: What the propagators injected.
+        has_context: Whether ``headers`` have a valid trace context. An invalid ``traceparent`` is replaced.
+
+    >>> additions({"Baggage": "a=1;p"}, {"baggage": "a=2,b=3", "traceparent": "new"}, has_context=False)
+    {'Baggage': 'a=1;p,b=3', 'traceparent': 'new'}
+    """
+    own = _by_lowercase_name(headers)
+    spelling = {name.lower(): name for name in headers}
+    added = {}
+    for name, value in carrier.items():
+        key = name.lower()
+        replaces_invalid = key == "traceparent" and not has_context
+        if key in own and key in LIST_MEMBERS_MAX:
+            added[spelling.get(key, name)] = _extended(own[key], value, LIST_MEMBERS_MAX[key])
+        elif key not in own or replaces_invalid:
+            added[spelling.get(key, name)] = value
+    return added
+
+
+def _extended(own: str, other: str, members_max: int) -> str:
+    """Append the members of ``other`` whose keys are new, as far as they fit."""
+    members = [member for member in own.split(",") if member.strip()]
+    keys = set(map(_key, members))
+    for member in other.split(","):
+        fits = len(members) < members_max and len(",".join([*members, member])) <= LIST_BYTES_MAX
+        if fits and _key(member) not in keys:
+            members.append(member)
+    return ",".join(members)
+
+
+def _key(member: str) -> str:
+    return member.partition("=")[0].strip()

@@ -1,4 +1,4 @@
-"""Lets a parent process serve the probes of its forked children, on one port.
+"""Lets a parent process serve the probes of its forked children, on one port. Only such a parent imports this module.
 
 The parent asks each child through pipes, and a thread of the child responds, even while its event loop is blocked. The
 probe results and the metrics have separate pipes, so that a slow scrape does not delay a probe.

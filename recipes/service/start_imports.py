@@ -1,4 +1,7 @@
-"""What only a started service needs. ``Runtime.prepare`` uses it first, and so imports it on the caller's thread."""
+"""Delays the import of what only a started service needs.
+
+``Runtime.prepare`` uses this module first, and so imports it on the caller's thread.
+"""
 
 import traceback
 

@@ -1,4 +1,4 @@
-"""The blocking counterpart of :mod:`recipes.service.lazy_types`."""
+"""The blocking counterpart of :mod:`recipes.service.lazy_types`. It delays the import of these types."""
 
 from recipes.discovery.load_balancing import Strategy
 from recipes.discovery.outlier_ejection import Ejection

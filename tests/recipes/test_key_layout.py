@@ -31,7 +31,7 @@ def test_recipe_key_prefix_literals_appear_only_in_key_layout_modules() -> None:
             continue
         # This module is in a layer below the recipes, so it cannot import their keys. Its own test checks its copies of
         # the prefixes against all grants.
-        if name == "client/transport/permission_advice.py":
+        if name == "client/transport/permission_errors.py":
             continue
         for node in ast.walk(ast.parse(path.read_bytes())):
             if isinstance(node, ast.Constant) and isinstance(node.value, str | bytes):

@@ -15,7 +15,7 @@ import pytest_asyncio
 from recipes import Client, Message, Resync, Service, Session, SessionState, Topic
 from recipes.client.internals import store_mark
 from recipes.client.lease_clock import now
-from recipes.pubsub import erased_messages
+from recipes.pubsub import client_state
 from recipes.testing import FaultProxy
 from tests.support.etcd import OLD, GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
@@ -281,7 +281,7 @@ async def test_move_by_snapshot_is_no_loss_for_a_publisher_or_a_consumer_group(s
 
 
 async def test_publisher_remembers_a_bounded_number_of_topics(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(erased_messages, "TOPICS_MAX", 10)
+    monkeypatch.setattr(client_state, "TOPICS_MAX", 10)
     async with site.client() as kv:
         await site.back_up()
         for name in "abcdefghijkl":

@@ -1,4 +1,4 @@
-"""Parks the background loop while the uWSGI master forks.
+"""Parks the background loop while the uWSGI master forks. Only such a master imports this module.
 
 uWSGI forks in C without reinitializing the GIL. If a thread is waiting for the GIL at that moment, the worker hangs
 forever on a thread that it does not have, before any code can detect the fork. So in the uWSGI master only, atfork

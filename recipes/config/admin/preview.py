@@ -10,8 +10,7 @@ from recipes._runtime.lifecycle import concurrently
 from recipes.config.documents.document import Raw
 from recipes.config.hot_config import HotConfig
 from recipes.config.reading.layer import Layer, Stored
-from recipes.config.reading.loader import Candidate, Invalid, LoadedConfig
-from recipes.config.reading.selection import Choice
+from recipes.config.reading.loader import Candidate, Choice, Invalid, LoadedConfig
 from recipes.config.reading.start_checks import suspects
 from recipes.config.reporting.reports import Reports
 from recipes.errors import ConfigInvalidError, UnavailableError

@@ -1,4 +1,4 @@
-"""Tells whether work on a document can run any of the application's code, or take long. No I/O.
+"""Tells whether work on a document can run any of the application's code. No I/O.
 
 The blocking API runs such code on a pooled thread, because it may block. A model that only declares types and
 constraints needs no thread. Every kind of schema that is not listed here counts as running the application's code.
@@ -6,17 +6,13 @@ constraints needs no thread. Every kind of schema that is not listed here counts
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from datetime import date, datetime, time, timedelta
 from typing import Any
 
 from pydantic import BaseModel
 
-from recipes.config.documents.document import DocumentFormat
 from recipes.config.documents.model_tree import parts_of
-
-INLINE_BYTES_MAX = 4096
-"""A larger document could keep the event loop, which also renews leases, busy for more than a few milliseconds."""
 
 _SCALARS = ("any", "none", "bool", "int", "float", "str", "bytes", "literal", "date", "time", "datetime", "timedelta")
 _CLASSES = ("model", "model-fields", "model-field", "dataclass", "dataclass-args", "dataclass-field")
@@ -28,11 +24,6 @@ _INNER_SCHEMAS = ("schema", "items_schema", "keys_schema", "values_schema", "ext
 _PLAIN_TYPES = (type(None), bool, int, float, str, bytes, date, time, datetime, timedelta)
 # The depth is limited, because a default may contain itself.
 _DEFAULT_DEPTH_MAX = 10
-
-
-def is_quick(values: Iterable[bytes], format: DocumentFormat | None) -> bool:
-    """Return whether a stored document can be processed on the event loop. Even a short YAML text can take long."""
-    return format != "yaml" and sum(map(len, values)) <= INLINE_BYTES_MAX
 
 
 def runs_user_code(schema: Mapping[str, Any]) -> bool:

@@ -14,7 +14,7 @@ from typing import Generic
 from recipes.client.types import Json
 from recipes.config.documents.document import Path, Raw
 from recipes.config.model.binding import Model
-from recipes.config.reading.comparison import differs
+from recipes.config.reading.callbacks import differs
 from recipes.config.reading.loader import Invalid, LoadedConfig, Loader
 from recipes.config.secrets.secret_files import Contents, FileField, Reading
 

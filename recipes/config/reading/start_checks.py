@@ -9,8 +9,7 @@ from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.txn import Get, Put, Version
 from recipes.config.keys import HISTORY, last_good_key, readers_prefix
 from recipes.config.reading.layer import Layer, Stored
-from recipes.config.reading.loader import Invalid
-from recipes.config.reading.selection import Choice
+from recipes.config.reading.loader import Choice, Invalid
 from recipes.config.reading.watched_key import newest_revision
 from recipes.config.reporting.status import Report, read_reports
 from recipes.errors import ClientError, ConfigInvalidError, LeaseNotFoundError

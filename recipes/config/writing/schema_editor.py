@@ -34,8 +34,7 @@ from recipes.config.documents.document import (
 from recipes.config.documents.merging import with_field
 from recipes.config.documents.rollout import decode_paths
 from recipes.config.json_schema.bases import bases_in, check_inherited_lists, declared_only, dependents_in, merge
-from recipes.config.json_schema.editing import assign, assignments, for_tree, is_about, lost_nulls
-from recipes.config.json_schema.field_names import path_of
+from recipes.config.json_schema.editing import assign, assignments, for_tree, is_about, lost_nulls, path_of
 from recipes.config.json_schema.field_type import ALIASES_MARK, PARSED_MARK, FieldType, no_such_field
 from recipes.config.json_schema.schema import Schema, is_flag, problems, properties_at, rules_at
 from recipes.config.json_schema.string_formats import has_type

@@ -15,8 +15,8 @@ from recipes.ctl.inventory.reading.names import names_below
 from recipes.errors import ClientError, RecipeError
 from recipes.jobs.cron.active_runs import SKIPPED
 from recipes.jobs.cron.keys import CRON_WORKERS
+from recipes.jobs.cron.manual_runs import request_run
 from recipes.jobs.cron.schedule import manual_time_text, time_text
-from recipes.jobs.cron.trigger import request_run
 from recipes.jobs.schedules.record import ScheduleRecord
 from recipes.jobs.schedules.store import ScheduleStore
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from recipes._core.backlogs.decision import BACKLOG_MAX, Holding, limit_decision
-from recipes._core.backlogs.gauge import SAMPLE_BYTES, sample
-from recipes._core.backlogs.limit import BacklogLimit
+from recipes._core.backlogs.limit import SAMPLE_BYTES, BacklogLimit, sample
 from recipes.client.client import Client
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic

@@ -10,19 +10,22 @@ released, its consumer died or a more urgent one has arrived, they differ and th
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import heapq
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from itertools import takewhile
+from operator import attrgetter
 from typing import NamedTuple, Protocol
 
 from recipes.client.internals import create_revisions
 from recipes.client.lease_clock import now
 from recipes.client.txn import Get
 from recipes.client.types import RangeResult
-from recipes.jobs.queue.delayed_items import DelayedItemIndex
 from recipes.jobs.queue.keys import DELAYED, READY, id_in, segment_end
-from recipes.jobs.queue.ready_order import ReadyOrder
-from recipes.jobs.queue.store import ItemPosition, QueueStore
+from recipes.jobs.queue.search import origin_of
+from recipes.jobs.queue.store import ItemPosition, QueueStore, time_ms_in
 
 FREE_ITEMS = 16
 """The default number of free items to find per scan."""
@@ -35,6 +38,23 @@ LONG_BACKLOG = 2000
 
 REACH = 4
 """A narrowed range covers this multiple of the revisions spanned by the last scan's items."""
+
+SEGMENT_KEYS = 128
+
+PAGE_KEYS = 5000
+"""Keys scanned by one request."""
+
+SCAN_INTERVAL_MS = 100
+"""Minimum interval between scans for newly due items."""
+
+LATE_MS = 10_000
+"""How long after its due time a delayed item may be written and still be noticed. The time is chosen before the txn."""
+
+# This is the priority of a segment without items. It is less urgent than any real priority.
+_EMPTY = 1000
+
+SCANS_MAX = 256
+"""How many scans are remembered. Beyond that, every second one is forgotten."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,3 +221,151 @@ def _advanced(bookmark: Bookmark | None, keys: list[str], claims: dict[str, int]
     oldest = min((created for item_id, created in claims.items() if item_id not in before), default=0)
     newer = frozenset(item_id for item_id in before if claims.get(item_id, 0) >= oldest)
     return Bookmark(run[-UNMARKED_CLAIMS], oldest, newer)
+
+
+@dataclass(slots=True)
+class _Segment:
+    """The keys from ``start`` up to ``end``, none of which is more urgent than ``priority``."""
+
+    start: str
+    end: str
+    priority: int = _EMPTY
+    scanned: int = 0
+
+
+class DelayedItemIndex:
+    """A per-process index of a queue's delayed items that are due. Safe for concurrent tasks.
+
+    This class finds the most urgent of many delayed items that are due.
+
+    Delayed keys sort by due time, so the most urgent item can be anywhere among those that are due. A process scans
+    these keys once, and remembers only the most urgent priority of each *segment*. A queue scan then reads only the
+    segments that may hold an item more urgent than those it has listed, which is none if all priorities are equal.
+
+    Removing items keeps a segment's priority a valid lower bound, and each read of the segment corrects it. Segments
+    may overlap, so concurrent scans and items that are written after their due time need no special care.
+    """
+
+    def __init__(self, store: QueueStore) -> None:
+        self._store = store
+        self._segments: list[_Segment] = []
+        # These are the time and the store revision of the last scan.
+        self._time_ms = self._revision = 0
+
+    async def most_urgent(
+        self,
+        listed: list[ItemPosition],
+        head: RangeResult,
+        claimed: Collection[str],
+        time_ms: int,
+        timeout: float | None,
+    ) -> list[ItemPosition]:
+        """Return the leading free items among all that are due, in order. Empty only if there are none.
+
+        Args:
+            listed: The free items in ``head``.
+            head: The first delayed keys.
+            claimed: The ids of claimed items.
+            time_ms: The server time.
+            timeout: Deadline of each request in seconds.
+        """
+        first, last = head[0].key, head[-1].key
+        self._segments = [segment for segment in self._segments if segment.end > first]
+        if time_ms >= self._time_ms + SCAN_INTERVAL_MS:
+            await self._scan(time_ms, timeout)
+        free = sorted(listed)
+        unread = [segment for segment in self._segments if segment.end > last]
+        for segment in sorted(unread, key=attrgetter("priority", "start")):
+            bound = segment.priority, max(segment.start, last)
+            if certain := bisect_right(free, bound, key=attrgetter("priority", "key")):
+                return free[:certain]
+            end = segment.end
+            found = await self._store.client.range(segment.start, range_end=end, keys_only=True, timeout=timeout)
+            places = self._places(found)
+            # Update the priority only if no other task has extended the segment during the read.
+            if segment.end == end:
+                segment.priority = min((place.priority for place in places), default=_EMPTY)
+            due = [place for place in places if place.key > last and place.position <= time_ms]
+            free = sorted({*free, *(place for place in due if place.id not in claimed)})
+        return free
+
+    async def _scan(self, time_ms: int, timeout: float | None) -> None:
+        """Add the items that have become due since the last scan, and those that it missed."""
+        start, end = self._first_key(self._time_ms), self._first_key(time_ms + 1)
+        recent = self._first_key(max(0, self._time_ms - LATE_MS))
+        reads = [Get(recent, range_end=start, keys_only=True, min_create_revision=self._revision + 1)]
+        while True:
+            reads.append(Get(start, range_end=end, keys_only=True, limit=PAGE_KEYS))
+            result = await self._store.client.txn(then=reads, timeout=timeout)
+            for number in range(len(reads)):
+                self._add(self._places(result.range(number)))
+            if not (page := result.range(-1)).more:
+                break
+            start, reads = page[-1].key + "\0", []
+        self._time_ms, self._revision = time_ms, result.revision
+
+    def _add(self, places: list[ItemPosition]) -> None:
+        for place in places:
+            segment = self._segments[-1] if self._segments else None
+            if segment is None or segment.scanned == SEGMENT_KEYS or place.key < segment.end:
+                self._segments.append(segment := _Segment(place.key, ""))
+            segment.end = place.key + "\0"
+            segment.priority = min(segment.priority, place.priority)
+            segment.scanned += 1
+
+    def _first_key(self, due_ms: int) -> str:
+        return self._store.delayed_key(due_ms, 0, "")
+
+    def _places(self, found: RangeResult) -> list[ItemPosition]:
+        return list(filter(None, (self._store.place(item.key, item.create_revision) for item in found)))
+
+
+class ReadyOrder:
+    """When one process has seen which revision.
+
+    This class merges delayed items that are due with the other items, in the order in which they became ready. No I/O.
+
+    A delayed item's key has its due time, but the key of any other has only a revision. A generated id tells when it
+    was enqueued, on the producer's clock. The consumer's own scans bound that time, for custom ids, retried dead
+    letters and clocks that are ahead: an item was ready when a scan first saw its revision.
+
+    - The order between a delayed and an undelayed job is only as accurate as the producer's clock. If the job has a
+      custom id or was requeued, the order is only as accurate as the interval between the worker's scans of the queue.
+    - For up to 250 ms, a worker can overlook a job that another process has released or that has just become due. After
+      a step of the clock, that can last for a minute.
+    """
+
+    def __init__(self) -> None:
+        self._scans: list[tuple[int, float]] = []
+
+    def observe(self, revision: int, at: float) -> None:
+        """Record a scan, with the time on the monotonic clock."""
+        if len(self._scans) >= SCANS_MAX:
+            del self._scans[1::2]
+        # Drop the scans with a higher revision, to keep the list sorted. Concurrent scans can finish out of order, and
+        # a restore can lower the revision.
+        del self._scans[bisect_left(self._scans, (revision + 1,)) :]
+        self._scans.append((revision, at))
+
+    def merge(self, ready: list[ItemPosition], due: list[ItemPosition], time_ms: int, at: float) -> list[ItemPosition]:
+        """Return both lists in delivery order. ``time_ms`` is the cluster's time at the monotonic time ``at``."""
+        timed: list[tuple[int, float, ItemPosition]] = []
+        for place in reversed(ready):
+            first_scan = bisect_left(self._scans, (place.create_revision,))
+            seen_at = self._scans[first_scan][1] if first_scan < len(self._scans) else at
+            ready_ms = min(time_ms - (at - seen_at) * 1000, _enqueued_ms(place))
+            if timed and timed[-1][0] == place.priority:
+                # Cap the estimate at that of the next item in the queue with the same priority, because an item cannot
+                # have become ready later than the items behind it.
+                ready_ms = min(ready_ms, timed[-1][1])
+            timed.append((place.priority, ready_ms, place))
+        delayed = [(place.priority, place.position, place) for place in sorted(due)]
+        return [place for _, _, place in heapq.merge(delayed, reversed(timed))]
+
+
+def _enqueued_ms(place: ItemPosition) -> float:
+    """Return the time in an item's id, or infinity if there is none or the item has been requeued since."""
+    origin = origin_of(place.id)
+    if origin is None or origin.revision != place.position:
+        return math.inf
+    return time_ms_in(place.id) or math.inf

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
+import linecache
 import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
+from importlib.util import resolve_name
 from types import NoneType, SimpleNamespace, UnionType
 from typing import (
     TYPE_CHECKING,
@@ -24,7 +27,6 @@ from typing import (
 
 from recipes._runtime.callables import check_function, is_decorated_with
 from recipes.client.txn import Compare
-from recipes.service.handlers.annotation_origin import library_name
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -46,6 +48,9 @@ _PROVIDERS.update(dict.fromkeys(("Held", "HeldLock", "HeldPermit"), "locked"))
 
 _UNRESOLVED = (NameError, AttributeError, TypeError, SyntaxError)
 """What evaluating an annotation raises too early, or if only a type checker understands it."""
+
+SOURCES_MAX = 32
+"""How many parsed modules are cached. A module's declarations follow each other."""
 
 
 class Invoke(Protocol):
@@ -321,7 +326,7 @@ def _library_path(annotation: object, namespace: dict[str, Any]) -> str:
     # The annotation is still a string if its type is imported only under TYPE_CHECKING.
     if isinstance(kind, str):
         dotted = re.sub(r"(\w+\.)?Optional\[|\]|\| None|None \||[ '\"]", "", kind)
-        return library_name(dotted, namespace) or ""
+        return _library_name(dotted, namespace) or ""
     if isinstance(kind, type) and kind.__module__.startswith("recipes."):
         return f"{kind.__module__}.{kind.__name__}"
     return ""
@@ -344,3 +349,50 @@ def _bare_type(annotation: object) -> object:
         kinds = [kind for kind in get_args(annotation) if kind is not NoneType]
         return _bare_type(kinds[0]) if len(kinds) == 1 else None
     return getattr(annotation, "__forward_arg__", annotation)
+
+
+def _library_name(dotted: str, namespace: dict[str, Any]) -> str | None:
+    """Return the library's dotted name for what a module calls ``dotted``, or None if that is not the library's.
+
+    An application may have its own ``Job`` or ``Delivery``, so the name alone does not identify the library's class.
+    The module's source does.
+
+    If the source is unavailable or does not bind the name, the name is taken at face value.
+    """
+    first, dot, rest = dotted.partition(".")
+    source = "".join(linecache.getlines(namespace.get("__file__") or "", namespace))
+    origin = _origins(source).get(first)
+    if origin is None:
+        return dotted
+    if origin.startswith("."):
+        if not namespace.get("__package__"):
+            return None
+        origin = resolve_name(origin, namespace["__package__"])
+    module, _, name = f"{origin}{dot}{rest}".rpartition(".")
+    # The application may re-export the library's class from a module of its own.
+    module = getattr(getattr(sys.modules.get(module), name, None), "__module__", module)
+    return f"{module}.{name}" if module.partition(".")[0] == "recipes" else None
+
+
+@lru_cache(maxsize=SOURCES_MAX)
+def _origins(source: str) -> Mapping[str, str]:
+    """Return the dotted origin of each name that a module imports. That of its own classes is their bare name."""
+    try:
+        tree = ast.parse(source)
+    except SyntaxError:
+        # The file has changed since it was imported, and is no longer valid Python.
+        return {}
+    origins: dict[str, str] = {}
+    # `ast.walk` is breadth-first, so `setdefault` keeps the outermost binding of each name.
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ClassDef):
+            origins.setdefault(node.name, node.name)
+        elif isinstance(node, ast.Import):
+            for alias in node.names:
+                package = alias.name.partition(".")[0]
+                origins.setdefault(alias.asname or package, alias.name if alias.asname else package)
+        elif isinstance(node, ast.ImportFrom):
+            prefix = "." * node.level + (f"{node.module}." if node.module else "")
+            for alias in node.names:
+                origins.setdefault(alias.asname or alias.name, prefix + alias.name)
+    return origins

@@ -32,9 +32,9 @@ from recipes._runtime.lifecycle import first_of
 from recipes._runtime.loggers import get_logger
 from recipes._runtime.problem import Problem
 from recipes.client.client import Client, client_for
+from recipes.errors import ClientError, is_outage
 from recipes.service.keys import problems_prefix
 from recipes.service.monitoring.problem_record import keep_stored
-from recipes.service.monitoring.store_poll import StorePoll
 
 logger = get_logger(__name__)
 
@@ -55,6 +55,10 @@ _CALLING_PACKAGES = sys.stdlib_module_names | {"recipes", "tornado"}
 
 _Stack = list[tuple[FrameType, int]]
 """Frames and their current lines, innermost first."""
+
+POLL_SECONDS = 3.0
+
+TIMEOUT_SECONDS = 2.0
 
 
 class LoopWatchdog:
@@ -182,3 +186,30 @@ def _as_error(stack: _Stack) -> TimeoutError | None:
     for frame, line in stack:
         traceback = TracebackType(traceback, frame, frame.f_lasti, line or 0)
     return None if traceback is None else TimeoutError("the event loop is blocked here").with_traceback(traceback)
+
+
+class StorePoll:
+    """Reads a key repeatedly. A rejection counts as a response too, so no permission is needed.
+
+    This class checks whether the store responds while a service's event loop is blocked, to see if an outage is the
+    cause.
+
+    Attributes:
+        responds: Whether the store responds. The first response after an outage does not count yet, to give the blocked
+            call time to reconnect too.
+    """
+
+    responds = False
+
+    async def run(self, client: Client, key: str) -> None:
+        """Poll until cancelled."""
+        was_down = False
+        while True:
+            is_down = False
+            try:
+                await client.get(key, timeout=TIMEOUT_SECONDS)
+            except ClientError as error:
+                is_down = is_outage(error)
+            self.responds = not is_down and not was_down
+            was_down = is_down
+            await asyncio.sleep(POLL_SECONDS)

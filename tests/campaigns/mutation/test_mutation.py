@@ -128,7 +128,7 @@ def test_every_module_has_own_tests_that_are_used_by_default():
         ("kvserver/embedded/file_guard.py", "tests/embedded/test_file_guard.py"),
         ("kvserver/cli.py", "tests/kvserver/test_cli.py"),
         ("recipes/_core/backlogs/limit.py", "tests/recipes/backlogs/test_crowded_store.py"),
-        ("recipes/pubsub/backlog_limit.py", "tests/recipes/backlogs/test_crowded_store.py"),
+        ("recipes/pubsub/retention.py", "tests/recipes/backlogs/test_crowded_store.py"),
         ("kvserver/web/jsonpb.py", "tests/kvserver/web/test_jsonpb.py"),
         ("recipes/ctl/admin/declarations.py", "tests/recipes/ctl/admin/test_cron.py"),
     ],

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from recipes import Client, QueueFullError
-from recipes._core.backlogs import gauge, limit
+from recipes._core.backlogs import limit
 from recipes._core.handlers import backpressure, rings
 from recipes._core.store_quota import StoreSpace, store_space
 
@@ -18,7 +18,7 @@ def ignore_used_space(monkeypatch: pytest.MonkeyPatch) -> None:
     async def quota_alone(client: Client) -> StoreSpace:
         return (await store_space(client))._replace(used=0, file_bytes=0)
 
-    monkeypatch.setattr(gauge, "store_space", quota_alone)
+    monkeypatch.setattr(limit, "store_space", quota_alone)
 
 
 def shorten_waits(monkeypatch: pytest.MonkeyPatch, patience: float = 0.05) -> None:

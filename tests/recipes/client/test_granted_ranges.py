@@ -8,8 +8,7 @@ import pytest
 
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as pb
-from recipes.client.transport.permission_advice import Need
-from recipes.client.transport.permission_errors import is_granted, missing_permission
+from recipes.client.transport.permission_errors import Need, is_granted, missing_permission
 
 RANGES = [
     (b"a", b""),

@@ -19,8 +19,8 @@ from kvserver.proto import rpc_pb2
 from kvserver.wire.client import GrpcConnection, GrpcError
 from kvserver.wire.server import GrpcServer
 from recipes import Client, Tls
+from recipes.client.server_clock import read_date
 from recipes.client.transport import channel, silence
-from recipes.client.transport.http_date import read_date
 from recipes.client.transport.settings import ChannelConfig
 from recipes.ctl.core import transport as ctl_transport
 from recipes.errors import UnavailableError

@@ -9,8 +9,8 @@ import pytest
 from hpack import Encoder
 
 from kvserver.wire import frames
-from recipes.client.transport import http_date
-from recipes.client.transport.http_date import DateReading, NoDateError
+from recipes.client import server_clock
+from recipes.client.server_clock import DateReading, NoDateError
 from recipes.client.transport.settings import ChannelConfig
 from tests.kvserver.wire.raw import frame, settings
 
@@ -32,7 +32,7 @@ async def read(monkeypatch: pytest.MonkeyPatch, response: bytes, protocol: str =
     monkeypatch.setattr(asyncio, "open_connection", AsyncMock(return_value=(reader, writer)))
     config = ChannelConfig.parse("127.0.0.1:1")
     try:
-        return (await http_date.read_date(config, config.endpoints[0])).seconds
+        return (await server_clock.read_date(config, config.endpoints[0])).seconds
     finally:
         writer.transport.abort.assert_called_once()
 

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 
 from kvserver.wire.frames import DATA, HEAD, HEADERS
-from recipes.client.transport import interrupted_write
-from recipes.client.transport.interrupted_write import RECEIVE_BYTES, ResponseWait, WriteRecord
+from recipes.client.transport import direct_connection
+from recipes.client.transport.direct_connection import RECEIVE_BYTES, ResponseWait, WriteRecord
 from tests.support.clock import NEVER, Clock
 from tests.support.platforms import needs_fork
 
@@ -76,7 +76,7 @@ async def test_buffer_of_a_read_that_never_happened_is_skipped(sockets) -> None:
 async def test_closed_connection_without_a_response_is_waited_out(sockets, responds: bool, monkeypatch) -> None:
     client, server = sockets
     clock = Clock()
-    clock.control(monkeypatch, interrupted_write)
+    clock.control(monkeypatch, direct_connection)
     wait = wait_on(client, timeout=60)
     server.sendall(RESPONSE if responds else OTHER_FRAMES)
     server.close()

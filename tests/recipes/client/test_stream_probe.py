@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvserver.proto import rpc_pb2
-from recipes.client.transport.stream_probe import CHECK_SECONDS, QUIET_SECONDS, SILENT_SECONDS
+from recipes.client.transport.silence import CHECK_SECONDS, QUIET_SECONDS, SILENT_SECONDS
 from tests.recipes.client.scripted import Stream
 from tests.recipes.client.test_watch_hub import REVISION, Server
 from tests.support.virtual_time import elapsed, in_virtual_time

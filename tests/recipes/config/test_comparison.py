@@ -13,7 +13,7 @@ import pytest
 from pydantic import BaseModel, PrivateAttr
 
 from recipes import Client, HotConfig
-from recipes.config.reading.comparison import differs
+from recipes.config.reading.callbacks import differs
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = [pytest.mark.one_server_suffices, pytest.mark.only_warnings]

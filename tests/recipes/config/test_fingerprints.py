@@ -18,7 +18,7 @@ from pydantic import AnyUrl, BaseModel, BeforeValidator, RootModel, SecretStr, c
 
 from recipes import Flag
 from recipes.config.model import input_tree
-from recipes.config.model.fingerprints import fingerprints
+from recipes.config.model.input_tree import fingerprints
 from tests.recipes.config.writer import Expanded, Write, Writer, both_writes
 
 

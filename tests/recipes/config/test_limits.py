@@ -12,8 +12,7 @@ import pytest
 
 from recipes import Client, ConfigInvalidError, HotConfig
 from recipes.config.documents.document import DocumentFormat, read_document
-from recipes.config.documents.limits import DEPTH_MAX, VALUES_MAX
-from recipes.config.documents.syntax import Loader
+from recipes.config.documents.syntax import DEPTH_MAX, VALUES_MAX, Loader
 from recipes.config.json_schema.schema import examine
 from recipes.config.model.binding import Binding
 from recipes.config.secrets.redaction import Redactor

@@ -12,8 +12,8 @@ import pydantic
 import pytest
 
 from recipes.client.types import Json
+from recipes.config.hot_config import check_field
 from recipes.config.json_schema.schema import problems, unknown_fields
-from recipes.config.model.fields import check_field
 
 
 class Color(enum.Enum):

@@ -14,8 +14,7 @@ from recipes import Client, ConfigInvalidError, ConfigStore
 from recipes.config.json_schema.bases import Base
 from recipes.config.model.binding import Binding
 from recipes.config.reading.layer import NOTHING
-from recipes.config.reading.loader import Candidate, Invalid, Loader
-from recipes.config.reading.selection import Selection
+from recipes.config.reading.loader import Candidate, Invalid, Loader, Selection
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import Pool, pool_config
 
@@ -103,7 +102,7 @@ async def test_selection_agrees_with_a_brute_force_search() -> None:
     ids=["the search is greedy", "the later change wins"],
 )
 async def test_brute_force_search_catches_a_planted_bug(monkeypatch: pytest.MonkeyPatch, name: str, bug: Any) -> None:
-    monkeypatch.setattr(f"recipes.config.reading.selection.{name}", bug)
+    monkeypatch.setattr(f"recipes.config.reading.loader.{name}", bug)
     with pytest.raises(AssertionError, match="seed"):
         await test_selection_agrees_with_a_brute_force_search()
 
@@ -127,7 +126,7 @@ async def test_starting_process_agrees_with_a_brute_force_search(kv: Client, net
 
 
 async def test_beyond_the_limit_no_single_layer_could_use_a_newer_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes.config.reading.selection.COMBINATIONS_MAX", 1)
+    monkeypatch.setattr("recipes.config.reading.loader.COMBINATIONS_MAX", 1)
     for seed in range(40):
         edits, _ = generate(seed)
         chosen = await select(edits, DEFAULT)

@@ -15,8 +15,8 @@ import pytest
 from recipes import Client, sync
 from recipes._runtime.event_loops.thread_pool import callback_threads
 from recipes.client.lease_clock import now
-from recipes.config.reading import stalled_reloads
-from recipes.config.reading.stalled_reloads import HUNG_SECONDS, StalledReloads
+from recipes.config import reloader
+from recipes.config.reloader import HUNG_SECONDS, StalledReloads
 from recipes.testing import EmbeddedNode
 from tests.recipes.config.event_loop import Clock
 from tests.support.waiting import SECONDS_MAX, until
@@ -62,7 +62,7 @@ def shop(endpoint: str, namespace: str) -> Iterator[Shop]:
 
 
 def test_hanging_validator_is_a_problem_until_it_returns(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stalled_reloads, "HUNG_SECONDS", 0.02)
+    monkeypatch.setattr(reloader, "HUNG_SECONDS", 0.02)
     release = threading.Event()
     shop.on_bad_size = lambda: release.wait(SECONDS_MAX)
     shop.store(BAD_SIZE)
@@ -134,7 +134,7 @@ async def test_suspension_during_a_validation_is_no_problem(
     node: EmbeddedNode, clock: Clock, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    monkeypatch.setattr(stalled_reloads, "call_user_code", lambda function: function())
+    monkeypatch.setattr(reloader, "call_user_code", lambda function: function())
     async with Client(node.endpoint) as client:
         stalled = StalledReloads(client, logging.getLogger(__name__), "c")
         validation = asyncio.create_task(stalled.validate(asyncio.Event().wait))

@@ -17,8 +17,7 @@ import yaml
 
 from recipes import Client, ConfigInvalidError, ConfigStore, Flag, HotConfig
 from recipes.config.documents.document import format_of, write_document
-from recipes.config.json_schema.editing import parse_value
-from recipes.config.json_schema.field_names import path_of
+from recipes.config.json_schema.editing import parse_value, path_of
 from recipes.config.json_schema.schema import problems, rules_at
 from recipes.config.model.binding import Binding, raw_of, to_plain
 from tests.recipes.ctl.admin.test_admin import SECONDS, Kvctl, kvctl

@@ -11,8 +11,8 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, create_model, model_serializer
 
 from recipes import sync
+from recipes.config.documents.document import INLINE_BYTES_MAX
 from recipes.config.model.binding import Binding
-from recipes.config.model.user_code import INLINE_BYTES_MAX
 from recipes.config.reading.loader import LoadedConfig, Loader
 from recipes.testing import EmbeddedNode
 

@@ -28,7 +28,7 @@ from pydantic import BaseModel
 import recipes
 from recipes import AcquireTimeoutError, Client, Job, Lock, Queue, SessionLostError, Topic, Work, sync
 from recipes._core.problems import ProblemReporter
-from recipes._core.trace_headers import additions
+from recipes._core.telemetry import additions
 from recipes._runtime import instruments
 from recipes.testing import EmbeddedNode, FaultProxy, expire_session
 from recipes.testing.plugin import kv_env, kv_service

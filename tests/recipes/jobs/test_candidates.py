@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from recipes.jobs.queue.consuming import candidates as module
-from recipes.jobs.queue.consuming.candidates import CHOICES, FRESH_SECONDS, JOBS_MAX, PREFETCH_CHOICES, Candidates
+from recipes.jobs.queue.consuming import claims as module
+from recipes.jobs.queue.consuming.claims import CHOICES, FRESH_SECONDS, JOBS_MAX, PREFETCH_CHOICES, Candidates
 from recipes.jobs.queue.scan import QueueScan
 from recipes.jobs.queue.store import ItemPosition
 

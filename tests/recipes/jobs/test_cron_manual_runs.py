@@ -15,9 +15,8 @@ from recipes.client.watcher import Watcher
 from recipes.errors import CompactedError, UnavailableError
 from recipes.jobs.cron.active_runs import ActiveRuns, Run
 from recipes.jobs.cron.keys import triggers_prefix
-from recipes.jobs.cron.manual_runs import ManualRuns
+from recipes.jobs.cron.manual_runs import SPARE_SECONDS, ManualRuns, request_run
 from recipes.jobs.cron.schedule import manual_time_text
-from recipes.jobs.cron.trigger import SPARE_SECONDS, request_run
 from recipes.jobs.cron.workers import Idle, Worker
 from tests.recipes.jobs.test_cron import Clock
 from tests.recipes.jobs.test_cron_claims import DUE, LATEST, RecordingWorker, claim, day, history, record
@@ -189,7 +188,7 @@ async def test_request_stays_while_it_may_wait_for_an_earlier_run(kv, monkeypatc
         await kv.put(claim(-1), "another process")
 
     monkeypatch.setattr(
-        "recipes.jobs.cron.trigger.wait_for_rewrite", start_run if starts == "during the wait" else None
+        "recipes.jobs.cron.manual_runs.wait_for_rewrite", start_run if starts == "during the wait" else None
     )
     if starts == "before the request":
         await start_run()

@@ -12,8 +12,7 @@ import pytest
 from recipes import Client, Election, Lock, Put, Queue, Session
 from recipes.errors import DeadlineExceededError
 from recipes.jobs.queue.consuming import idle_consumers
-from recipes.jobs.queue.consuming.idle_consumers import FRONT
-from recipes.jobs.queue.consuming.watcher import QueueWatcher
+from recipes.jobs.queue.consuming.idle_consumers import FRONT, QueueWatcher
 from recipes.locks import contender
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect

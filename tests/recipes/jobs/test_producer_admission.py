@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, Queue, QueueFullError
-from recipes._core.backlogs import gauge, limit
+from recipes._core.backlogs import limit
 from recipes._core.backlogs.limit import BacklogLimit
 from recipes._core.handlers.backpressure import Refusal
 from recipes._core.metadata import encode_metadata
@@ -146,7 +146,7 @@ async def test_first_put_reads_a_revision_only_if_the_status_has_none(kv: Client
     await kv.put("unrelated", "")
     monkeypatch.setattr(group_commit, "RECENT_SECONDS", NEVER)
     if not knows_revision:
-        monkeypatch.setattr(gauge, "store_space", AsyncMock(return_value=StoreSpace()))
+        monkeypatch.setattr(limit, "store_space", AsyncMock(return_value=StoreSpace()))
     requests = Requests(kv, monkeypatch)
     await Queue(kv, "mail").put(JOB)
     assert requests.sent == ["Status" if knows_revision else "Range", "Txn"]

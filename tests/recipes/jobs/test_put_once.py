@@ -6,7 +6,7 @@ import pytest
 
 from recipes import Client, OutcomeUnknownError, Queue, Work
 from recipes.errors import DeadlineExceededError
-from recipes.jobs.queue.producing.key_history import key_existed
+from recipes.jobs.queue.producing.producer import key_existed
 from recipes.testing import compact
 from tests.recipes.unreliable import Deliver, lose_response
 from tests.support.interceptor import Requests

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from recipes import Client, Job, Put, Queue, Session
-from recipes.jobs.queue import delayed_items
+from recipes.jobs.queue import scan
 from recipes.jobs.queue.consuming import idle_consumers
 from tests.recipes.jobs.test_queue import Clock, clock, in_line
 from tests.recipes.jobs.test_queue_load import Meter, fill, meter, working
@@ -42,8 +42,8 @@ async def test_queue_worker_keeps_the_order_while_items_are_cancelled(kv: Client
 async def test_queue_claims_by_priority_among_many_due_delayed_items(
     kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(delayed_items, "SEGMENT_KEYS", 7)
-    monkeypatch.setattr(delayed_items, "PAGE_KEYS", 20)
+    monkeypatch.setattr(scan, "SEGMENT_KEYS", 7)
+    monkeypatch.setattr(scan, "PAGE_KEYS", 20)
     rng, queue = random.Random(0), Queue(kv, "mail", max_tries=100)
     waiting: dict[str, tuple[int, float]] = {}
 

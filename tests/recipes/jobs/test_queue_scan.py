@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from recipes import Put, Queue, Session
-from recipes.jobs.queue.consuming import watcher
-from recipes.jobs.queue.consuming.watcher import QueueWatcher
-from recipes.jobs.queue.ready_order import ReadyOrder
+from recipes.jobs.queue.consuming import idle_consumers
+from recipes.jobs.queue.consuming.idle_consumers import QueueWatcher
+from recipes.jobs.queue.scan import ReadyOrder
 from recipes.jobs.queue.store import ItemPosition
 from tests.recipes.jobs.test_queue import clock
 from tests.support.interceptor import Requests
@@ -73,7 +73,7 @@ async def test_checking_consumer_leaves_the_first_one_time_to_claim_a_new_item(k
             await queue.put("x")
         return scans[-1]
 
-    monkeypatch.setattr(watcher, "asyncio", Mock(wraps=asyncio, sleep=first_consumer_acts))
+    monkeypatch.setattr(idle_consumers, "asyncio", Mock(wraps=asyncio, sleep=first_consumer_acts))
     async with Session(kv) as session, asyncio.timeout(SECONDS_MAX):
         await QueueWatcher(queue._store).until_free(read, session, pause)
     assert [len(scan.free) for scan in scans] == ([0, 0, 1] if is_taken else [0, 1])

@@ -15,7 +15,7 @@ from recipes._core.handlers.attempt import Handler
 from recipes._core.handlers.crash_isolation import Suspicion
 from recipes._core.handlers.dispatcher import Dispatcher
 from recipes.errors import SessionLostError, UnavailableError
-from recipes.jobs.queue.consuming import ack_batcher, candidates
+from recipes.jobs.queue.consuming import ack_batcher
 from recipes.jobs.queue.consuming.ack_batcher import ACK_WAIT_SECONDS, AckBatcher
 from recipes.jobs.queue.consuming.job_attempt import JobAttempt
 from recipes.jobs.queue.consuming.source import _Refusal
@@ -31,7 +31,7 @@ async def handle(job): ...
 
 @pytest_asyncio.fixture
 async def worker_for(kv, monkeypatch):
-    monkeypatch.setattr(candidates, "now", lambda: 1.0)
+    monkeypatch.setattr("recipes.jobs.queue.consuming.claims.now", lambda: 1.0)
     async with AsyncExitStack() as stack:
 
         async def worker_for(*queues, **options):

@@ -13,7 +13,7 @@ import pytest
 from recipes import ClientError, Election, LeaseNotFoundError, Lock, MultiLock, RWLock, Semaphore, Session
 from recipes.client import cancellation
 from recipes.errors import SessionLostError
-from recipes.locks.declared_semaphore import DeclaredSemaphore
+from recipes.locks.semaphore import DeclaredSemaphore
 from tests.recipes.locks.harness import (
     HOLDER_WATCH,
     TTL,

@@ -11,7 +11,7 @@ import pytest
 from recipes import AcquireTimeoutError, Lock, SessionLostError
 from recipes.locks import deadlocks
 from recipes.locks.contender import Contender
-from recipes.locks.declared_semaphore import _Permit
+from recipes.locks.semaphore import _Permit
 from recipes.locks.wait_rules import Admission, Permits
 from tests.recipes.locks.harness import TTL, Harness, before, result, unavailable
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from recipes import AcquireTimeoutError
-from recipes.locks import contender, declared_semaphore
-from recipes.locks.declared_semaphore import DeclaredSemaphore
+from recipes.locks import contender
+from recipes.locks import semaphore as semaphore_module
+from recipes.locks.semaphore import DeclaredSemaphore
 from recipes.locks.wait_rules import Permits
 from tests.recipes.locks.harness import TTL, Harness, result
 
@@ -77,7 +78,7 @@ async def test_permit_that_waits_only_for_permits_does_not_search_for_the_mutex(
 async def test_timeout_names_the_holders_but_no_waiter(
     harness: Harness, semaphore: DeclaredSemaphore, monkeypatch: pytest.MonkeyPatch, queues: list[str], owners: str
 ) -> None:
-    for module in (contender, declared_semaphore):
+    for module in (contender, semaphore_module):
         monkeypatch.setattr(module, "HOLDERS_SECONDS", TTL)
     for number, queue in enumerate(queues):
         await harness.competitor(queue, str(number))

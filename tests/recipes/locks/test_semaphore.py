@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from recipes import AcquireTimeoutError, Client, HeldPermit, Lock, Put, Semaphore, SizeConflictError
-from recipes.locks.declared_semaphore import DeclaredSemaphore
+from recipes.locks.semaphore import DeclaredSemaphore
 from tests.recipes.conftest import Connect
 
 pytestmark = pytest.mark.asyncio

@@ -17,7 +17,7 @@ import pytest
 
 from recipes import Client, Queue, Topic
 from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS
-from recipes.jobs.cron.trigger import request_run
+from recipes.jobs.cron.manual_runs import request_run
 from recipes.jobs.queue import keys as queue_keys
 from recipes.pubsub.arguments import to_payload
 from recipes.pubsub.consumer_group.offsets import ShardProgress

@@ -10,14 +10,13 @@ import pytest
 from recipes import Client, Service, Topic
 from recipes._core import metadata
 from recipes._core.backlogs import decision
-from recipes.pubsub import backlog_limit, retention
 from recipes.pubsub import overdue as _overdue
+from recipes.pubsub import retention
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import DEFAULT_POLICY, RetentionPolicy
 from recipes.pubsub.retention_state import read_state
 from recipes.service.topics import declared_limits, limit_check
-from recipes.service.topics.default_topic import DefaultTopic
-from recipes.service.topics.registry import TopicDeclaration
+from recipes.service.topics.registry import DefaultTopic, TopicDeclaration
 from tests.recipes.lock_costs import Costs
 from tests.recipes.pubsub.groups import causes
 from tests.support.waiting import eventually
@@ -43,7 +42,7 @@ def svc(endpoint, namespace, monkeypatch):
 def no_early_checks(monkeypatch):
     """Remove the random head start by which a few publishers check retention with their first message."""
     monkeypatch.setattr(retention, "random", SimpleNamespace(randrange=lambda end: 0))
-    monkeypatch.setattr(backlog_limit, "random", SimpleNamespace(random=lambda: 0))
+    monkeypatch.setattr(retention, "random", SimpleNamespace(random=lambda: 0))
 
 
 async def store_handled(kv: Client, value: bytes) -> None:
@@ -59,7 +58,7 @@ async def store_handled(kv: Client, value: bytes) -> None:
 @pytest.mark.parametrize(("size", "kept"), [(10, 31), (9_700, 8)])
 async def test_handled_messages_are_trimmed_by_their_mean_size(kv: Client, monkeypatch, size, kept):
     # Sample every message. Their keys are random, so a smaller sample sometimes misses the large one.
-    monkeypatch.setattr("recipes._core.backlogs.gauge.SAMPLE_BYTES", 10**6)
+    monkeypatch.setattr("recipes._core.backlogs.limit.SAMPLE_BYTES", 10**6)
     await store_handled(kv, bytes(size))
     await DefaultTopic(kv, "orders").publish(bytes(50_000))
     assert (await read_state(kv, KEYS)).messages == kept

@@ -9,7 +9,7 @@ import pytest
 from recipes import Client
 from recipes._core.backlogs import decision
 from recipes._core.handlers import backpressure
-from recipes.service.topics.default_topic import DefaultTopic
+from recipes.service.topics.registry import DefaultTopic
 from tests.recipes.conftest import Connect
 from tests.recipes.lock_costs import Costs
 from tests.support.waiting import eventually

@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 
 from recipes import Put, Queue, Topic, Work
-from recipes.pubsub import deduplication
+from recipes.pubsub import client_state
 from tests.recipes.pubsub.groups import commit_prepared
 from tests.support.waiting import SECONDS_MAX
 
@@ -84,14 +84,14 @@ async def test_pool_takes_an_int_wherever_it_takes_a_job_id(kv):
 
 async def test_duplicate_publish_does_not_make_its_old_offset_count_as_a_recent_revision(kv, monkeypatch):
     clock = [0.0]
-    monkeypatch.setattr(deduplication, "now", lambda: clock[0])
+    monkeypatch.setattr(client_state, "now", lambda: clock[0])
     topic = Topic(kv, "orders")
     offset = await topic.publish("placed", id="row")
     newest = (await kv.txn(then=[Put("other", "")])).revision
-    clock[0] += deduplication.RECENT_SECONDS
+    clock[0] += client_state.RECENT_SECONDS
     assert await topic.publish("placed", id="row") == offset
     clock[0] += 0.001
-    assert await deduplication.recent_revision(kv, "other", None) >= newest
+    assert await client_state.recent_revision(kv, "other", None) >= newest
 
 
 async def test_id_has_the_length_limit_of_a_job_id(kv):

@@ -8,7 +8,7 @@ import pytest
 
 from recipes import Client, Topic
 from recipes._core import metadata
-from recipes.pubsub.consumer_group import late_start
+from recipes.pubsub.consumer_group import creation
 from recipes.pubsub.consumer_group.creation import create_group
 from recipes.pubsub.consumer_group.layout import parse_start
 from tests.recipes.pubsub.groups import KEYS
@@ -51,16 +51,16 @@ async def test_search_reads_longer_pages_only_until_it_has_passed_the_start(
         assert not any(item.value for item in page)
         return page
 
-    monkeypatch.setattr(late_start, "PAGE_MESSAGES_FIRST", 2)
+    monkeypatch.setattr(creation, "PAGE_MESSAGES_FIRST", 2)
     monkeypatch.setattr(Client, "range", read_keys)
-    assert await late_start.offset_at(kv, KEYS, START) == first - 1
+    assert await creation.offset_at(kv, KEYS, START) == first - 1
     assert requested == limits
 
 
 async def test_message_without_a_time_counts_as_published_before_the_start(kv, publish_at):
     await Topic(kv, "orders").publish("order", id="without a time")
     first = await publish_at(1)
-    assert await late_start.offset_at(kv, KEYS, START) == first - 1
+    assert await creation.offset_at(kv, KEYS, START) == first - 1
 
 
 @pytest.mark.parametrize("replay", [False, True])

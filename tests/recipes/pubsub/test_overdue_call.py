@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from recipes import Service, Topic
 from recipes._core.handlers import attempt
 from recipes.pubsub.consumer_group.admin.steering import SkipOutcome, skip_message
-from recipes.pubsub.consumer_group.delivery import overdue_call
+from recipes.pubsub.consumer_group.delivery import delivery
 from tests.recipes.pubsub.groups import KEYS, causes
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -101,7 +101,7 @@ def catalogue(kv, endpoint, namespace, monkeypatch):
     ],
 )
 async def test_key_waits_for_the_call_while_other_keys_use_its_slot(catalogue, form, publish_id, caplog, monkeypatch):
-    monkeypatch.setattr(overdue_call, "THREAD_TIMEOUTS_MAX", 10_000)
+    monkeypatch.setattr(delivery, "THREAD_TIMEOUTS_MAX", 10_000)
     monkeypatch.setattr(attempt, "UNWIND_SECONDS", SECONDS_MAX if "to_thread" in form else 0)
     await catalogue.publish(key="teapot", id=publish_id)
     async with catalogue.service(form, max_tries=None, retry_on=TimeoutError) as svc:
@@ -143,7 +143,7 @@ async def test_hung_thread_of_an_async_handler_uses_no_attempts_and_stops_its_ke
 ):
     monkeypatch.setattr(attempt, "UNWIND_SECONDS", SECONDS_MAX)
     if max_tries:
-        monkeypatch.setattr(overdue_call, "THREAD_TIMEOUTS_MAX", 10_000)
+        monkeypatch.setattr(delivery, "THREAD_TIMEOUTS_MAX", 10_000)
     await catalogue.publish(key="teapot")
     async with catalogue.service("to_thread", max_tries=max_tries) as svc:
         await eventually(lambda: 3 in catalogue.writes and not causes(svc, "handler_overdue"))

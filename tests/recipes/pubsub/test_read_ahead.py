@@ -13,7 +13,7 @@ from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes import Message, Resync, Topic
 from recipes.errors import UnavailableError
 from recipes.pubsub import subscriber as subscriber_module
-from recipes.pubsub.read_ahead import ReadAhead
+from recipes.pubsub.subscriber import ReadAhead
 from tests.recipes.pubsub.test_topic import texts
 from tests.support.interceptor import intercept
 from tests.support.waiting import SECONDS_MAX, eventually

@@ -8,7 +8,7 @@ import pytest
 
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes import Client, Topic
-from recipes.pubsub import replay_budget
+from recipes.pubsub import client_state
 from recipes.pubsub.client_state import state_of
 from recipes.pubsub.subscriber import PAGE_MESSAGES_FIRST
 from tests.support.interceptor import Request, intercept
@@ -21,7 +21,7 @@ MESSAGE_BYTES = 100
 
 
 async def test_replaying_subscribers_take_turns_and_share_the_bytes(kv: Client, monkeypatch) -> None:
-    monkeypatch.setattr(replay_budget, "REPLAY_BYTES", SUBSCRIBERS * MESSAGE_BYTES * 5)
+    monkeypatch.setattr(client_state, "REPLAY_BYTES", SUBSCRIBERS * MESSAGE_BYTES * 5)
     topic = Topic(kv, "room")
     for start in range(0, MESSAGES, 2):
         await topic.publish_many([str(number).ljust(MESSAGE_BYTES) for number in (start, start + 1)])
@@ -45,6 +45,6 @@ async def test_replaying_subscribers_take_turns_and_share_the_bytes(kv: Client, 
 
     intercept(monkeypatch, kv, record)
     assert await asyncio.gather(*(replay() for _ in range(SUBSCRIBERS))) == [list(range(MESSAGES))] * SUBSCRIBERS
-    assert max(concurrent) == replay_budget.REPLAY_READS_MAX
+    assert max(concurrent) == client_state.REPLAY_READS_MAX
     assert sorted(limits)[len(limits) // 2] < PAGE_MESSAGES_FIRST
     assert not state_of(kv).budgets

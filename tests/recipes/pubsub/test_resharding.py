@@ -10,11 +10,11 @@ from contextlib import AsyncExitStack
 import pytest
 
 from recipes import Client, SizeConflictError, Topic
-from recipes.pubsub.consumer_group import resharding, shard_count
+from recipes.pubsub.consumer_group import shard_count
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.losses.lost_messages import group_progress, unhandled_among
 from recipes.pubsub.consumer_group.offsets import ShardProgress
-from recipes.pubsub.consumer_group.resharding import _merge, reshard
+from recipes.pubsub.consumer_group.shard_count import _merge, reshard
 from tests.recipes.leases import revoke_unannounced
 from tests.recipes.pubsub.groups import COUNT, KEYS, causes, publish, service, take, wait_for_shards
 from tests.recipes.unreliable import lose_response
@@ -58,7 +58,7 @@ async def test_conversion_keeps_exactly_the_waiting_messages(kv: Client, counts:
 
 
 async def test_merge_repeats_messages_if_too_many_are_pending(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resharding, "LEFT_MAX", 2)
+    monkeypatch.setattr(shard_count, "LEFT_MAX", 2)
     await store_random_progress(kv)
     before = await waiting(kv)
     assert await reshard(kv, await read_layout(kv, KEYS, "billing"), 1)

@@ -8,8 +8,7 @@ import pytest
 
 from recipes import Topic
 from recipes.pubsub import retention as retention_module
-from recipes.pubsub.backlog_limit import TopicLimit
-from recipes.pubsub.retention import Retention
+from recipes.pubsub.retention import Retention, TopicLimit
 from recipes.pubsub.retention_policy import DEFAULT, RetentionPolicy
 from recipes.pubsub.size_index import SEGMENTS
 from tests.recipes.pubsub.groups import KEYS

@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 from recipes import Client, Delivery, Message, Service, Topic
 from recipes.ctl.inventory.backlogs.topics import lost_by_group, read_groups
-from recipes.pubsub import handled_messages, trimmer
+from recipes.pubsub import retention, trimmer
 from recipes.pubsub.consumer_group.admin.seek import seek
 from recipes.pubsub.consumer_group.admin.steering import (
     SkipOutcome,
@@ -24,7 +24,7 @@ from recipes.pubsub.consumer_group.admin.steering import (
 from recipes.pubsub.consumer_group.layout import existing_layout
 from recipes.pubsub.consumer_group.losses import loss_report
 from recipes.pubsub.consumer_group.losses.lost_messages import group_progress
-from recipes.pubsub.consumer_group.resharding import reshard
+from recipes.pubsub.consumer_group.shard_count import reshard
 from recipes.pubsub.consumer_group.shard_state import backlog
 from recipes.pubsub.retention_state import read_state
 from tests.recipes.pubsub.groups import KEYS, causes, revoke_retry_requests, service
@@ -210,13 +210,13 @@ async def test_seek_counts_the_messages_of_a_parked_key_and_ends_the_parking(kv,
 
 async def test_trim_deletes_the_handled_messages_behind_a_backlog_of_several_scans(kv, customers, monkeypatch):
     monkeypatch.setattr(trimmer, "SCAN_KEYS", 8)
-    monkeypatch.setattr(handled_messages, "SCAN_KEYS", 8)
+    monkeypatch.setattr(retention, "SCAN_KEYS", 8)
     async with customers.service() as svc:
         await customers.park()
         trimming = trimmer.Trimmer(kv, KEYS, lambda: None)
         state = await read_state(kv, KEYS)
 
-        assert await handled_messages.trim_handled(trimming, state, await group_progress(kv, KEYS), 1, skips=True) == 2
+        assert await retention.trim_handled(trimming, state, await group_progress(kv, KEYS), 1, skips=True) == 2
 
         assert [message.text for message in await customers.topic.messages()] == [*STUCK, HEALTHY[-1]]
         await customers.recover()

@@ -20,7 +20,7 @@ from recipes._core.handlers import attempt
 from recipes._core.handlers.attempt import Handler
 from recipes._core.handlers.handler_runner import Stoppable
 from recipes._runtime.callables import call_listener, perform_handler
-from recipes.sync.callbacks import SerialExecutor
+from recipes.sync._user_functions import SerialExecutor
 from recipes.testing import EmbeddedNode
 from tests.recipes.core.handlers.attempts import attempt_once
 

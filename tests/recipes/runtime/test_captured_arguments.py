@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes._runtime.captured_arguments import captures, each, shallow_copy
+from recipes._runtime.async_methods import captures, each, shallow_copy
 
 pytestmark = pytest.mark.asyncio
 

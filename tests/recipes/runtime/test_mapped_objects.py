@@ -11,7 +11,7 @@ from sqlalchemy import Column, Integer, create_engine, select
 from sqlalchemy.orm import Session, defer, deferred, load_only, registry
 
 from recipes import sync
-from recipes._runtime import mapped_objects
+from recipes._runtime import serialization
 from recipes.pubsub.arguments import to_payload
 
 sqlmodel = pytest.importorskip("sqlmodel")
@@ -54,7 +54,7 @@ class Placed(BaseModel):
 
 @pytest.fixture
 def session() -> Iterator[Session]:
-    mapped_objects._warn_once.cache_clear()
+    serialization._warn_once.cache_clear()
     engine = create_engine("sqlite://")
     MODELS.metadata.create_all(engine)
     with Session(engine) as session:

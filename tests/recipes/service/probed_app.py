@@ -19,14 +19,14 @@ import recipes
 import recipes.sync
 from recipes.client import retry
 from recipes.service import child_probes
-from recipes.service.monitoring import loop_watchdog, store_poll
+from recipes.service.monitoring import loop_watchdog
 
 KIND = os.environ["KIND"]
 PORT = int(os.environ["PORT"])
 PROBES = os.environ["PROBES"]
 
 loop_watchdog.BLOCKED_SECONDS = 1.0
-store_poll.POLL_SECONDS = 0.1
+loop_watchdog.POLL_SECONDS = 0.1
 # A busy machine must not make a child look frozen.
 child_probes.VERDICT_SECONDS = child_probes.METRICS_SECONDS = 0.5 if Path("impatient").exists() else 60
 retry.backoff_seconds = lambda *_, **__: 0.2

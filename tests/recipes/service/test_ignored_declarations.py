@@ -16,7 +16,7 @@ import pytest
 import recipes
 from recipes.client.transport.environment import config_of
 from recipes.ctl.command_tree import GLOBAL_FLAGS
-from recipes.service import ignored_variables as variables
+from recipes.service import connection as variables
 from tests.recipes.discovery.both_apis import both_apis, entered
 from tests.support.waiting import eventually
 

@@ -8,7 +8,7 @@ import pytest
 
 from recipes import Service, Topic
 from recipes._core import metadata
-from recipes.pubsub.consumer_group import late_start
+from recipes.pubsub.consumer_group import creation
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.topics import subscription_record
 from recipes.testing import FaultProxy
@@ -40,11 +40,11 @@ async def test_group_gets_the_messages_since_its_services_start(kv, endpoint, na
 
 @pytest.mark.parametrize("count", [0, 1, 2, 9])
 async def test_offset_at_a_time_precedes_every_later_message(kv, monkeypatch, count):
-    monkeypatch.setattr(late_start, "PAGE_MESSAGES_FIRST", 2)
+    monkeypatch.setattr(creation, "PAGE_MESSAGES_FIRST", 2)
     topic = Topic(kv, "orders")
     with monkeypatch.context() as patch:
         patch.setattr(metadata, "now_ms", lambda: 10**12)
         await topic.publish("earlier")
     later = [await topic.publish("later") for _ in range(count)]
-    offset = await late_start.offset_at(kv, TopicKeys("orders"), datetime.now(UTC) - timedelta(days=1))
+    offset = await creation.offset_at(kv, TopicKeys("orders"), datetime.now(UTC) - timedelta(days=1))
     assert [message.offset for message in await topic.messages(after=offset)] == later

@@ -17,9 +17,8 @@ from recipes._runtime.event_loops.cross_thread import run_blocking
 from recipes.ctl.inventory.problems import read_problems
 from recipes.errors import client_error
 from recipes.service.monitoring import loop_watchdog, problem_record
-from recipes.service.monitoring.loop_watchdog import BLOCKED_SECONDS, CHECKS
+from recipes.service.monitoring.loop_watchdog import BLOCKED_SECONDS, CHECKS, StorePoll
 from recipes.service.monitoring.problem_record import decode_problems
-from recipes.service.monitoring.store_poll import StorePoll
 from recipes.testing import EmbeddedNode
 from tests.support.clock import Clock
 from tests.support.interceptor import Request, intercept

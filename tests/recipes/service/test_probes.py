@@ -23,7 +23,7 @@ from recipes._runtime import instruments
 from recipes.client import retry
 from recipes.discovery import health_check, network_check
 from recipes.service.child_probes import combine
-from recipes.service.monitoring import store_poll
+from recipes.service.monitoring import loop_watchdog
 from recipes.service.monitoring.health import BLOCKED, DRAINING, REFUSED, STARTING, Verdicts
 from recipes.service.monitoring.metrics import Collector
 from recipes.service.monitoring.probes import OwnProcess, ProbeServer, call_on_daemon_thread
@@ -397,8 +397,8 @@ async def test_parent_is_ready_if_one_child_is_and_none_has_a_fault(children: li
 async def test_store_counts_as_responding_if_it_rejects_and_only_from_the_second_response_after_an_outage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(store_poll, "POLL_SECONDS", 0)
-    poll = store_poll.StorePoll()
+    monkeypatch.setattr(loop_watchdog, "POLL_SECONDS", 0)
+    poll = loop_watchdog.StorePoll()
     outcomes = [None, UnavailableError("down"), None, None, DENIED, EOFError()]
     seen = []
 

@@ -415,7 +415,7 @@ def test_event_loop_signal_handler_added_after_service_start_gets_sigterm(launch
 def test_interpreter_exit_does_not_hang_on_an_abandoned_handlers_thread_pool(launch):
     program = launch("""
         import atexit
-        from recipes.service.process import exit_hooks
+        from recipes.service import shutdown
         exit_hooks.POOL_SECONDS_MAX = 0
         signal.signal(signal.SIGINT, signal.default_int_handler)
         atexit.register(say, "exit handlers ran")

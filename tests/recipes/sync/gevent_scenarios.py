@@ -27,7 +27,7 @@ from recipes._core.blocking.threads import run_on_thread
 from recipes._runtime.event_loops import gevent_loops
 from recipes._runtime.event_loops.background import post
 from recipes.sync import Client, Lock, Queue, Service
-from recipes.sync.callbacks import SerialExecutor
+from recipes.sync._user_functions import SerialExecutor
 
 connect = partial(Client, sys.argv[1], namespace=sys.argv[2], timeout=30)
 
@@ -178,7 +178,7 @@ POOL_MODULES = (
     "recipes._runtime.event_loops.thread_pool",
     "recipes._core.blocking.threads",
     "recipes._core.blocking.owner",
-    "recipes.sync.callbacks",
+    "recipes.sync._user_functions",
 )
 
 

@@ -17,8 +17,8 @@ import pytest
 import recipes
 from recipes._runtime.event_loops import thread_pool
 from recipes.sync import Client, Lock, Registry, Session, SessionState
+from recipes.sync._user_functions import THREADS_MAX
 from recipes.sync.bridge import as_handler, as_listener, run
-from recipes.sync.callbacks import THREADS_MAX
 from tests.support.platforms import needs_signals
 from tests.support.processes import NodeProcess
 

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.sync import callbacks
+from recipes.sync import _user_functions
 
 
 @pytest.mark.parametrize(
@@ -20,9 +20,9 @@ def test_failure_of_a_listener_is_logged(monkeypatch, caplog, error, is_exiting,
     def listener():
         raise error
 
-    monkeypatch.setattr(callbacks, "is_process_exiting", lambda: is_exiting)
-    monkeypatch.setattr(callbacks, "forward_exit", forward := Mock())
-    executor = callbacks.SerialExecutor(listener)
+    monkeypatch.setattr(_user_functions, "is_process_exiting", lambda: is_exiting)
+    monkeypatch.setattr(_user_functions, "forward_exit", forward := Mock())
+    executor = _user_functions.SerialExecutor(listener)
     executor._calls.append(())
     executor.call_next()
     assert (f"the listener {listener.__qualname__} failed" in caplog.text) == is_logged

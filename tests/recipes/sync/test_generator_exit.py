@@ -11,7 +11,7 @@ import pytest
 
 import recipes
 from recipes import sync
-from recipes._core.blocking import blocking_block, dropped_generators
+from recipes._core.blocking import blocking_block
 from recipes._runtime.event_loops.background import background_loop, lease_loop
 from recipes._runtime.event_loops.cross_thread import run_blocking
 from tests.recipes.sync.test_interrupts import BLOCKS, TTL, leased
@@ -151,8 +151,8 @@ async def test_idle_pool_thread_does_not_keep_a_dropped_generator_alive(kv, crea
 
 @pytest.fixture
 def quick_checks(monkeypatch):
-    monkeypatch.setattr(dropped_generators, "CHECK_SECONDS", 0.02)
-    monkeypatch.setattr(blocking_block, "open_blocks", dropped_generators.OpenBlocks())
+    monkeypatch.setattr(blocking_block, "CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(blocking_block, "open_blocks", blocking_block.OpenBlocks())
     thresholds = gc.get_threshold()
     # Disable automatic garbage collection, which would not run on an idle server either.
     gc.set_threshold(0)

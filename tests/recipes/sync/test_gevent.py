@@ -67,7 +67,7 @@ USED_BEFORE_AND_AFTER_PATCHING = """
 import sys
 from recipes._runtime.event_loops.background import post
 from recipes.sync import Client, Queue
-from recipes.sync.callbacks import SerialExecutor
+from recipes.sync._user_functions import SerialExecutor
 from tests.support.waiting import until
 
 def host_name():

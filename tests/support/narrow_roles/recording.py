@@ -21,8 +21,7 @@ import pytest
 import recipes
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.transport.channel import Channel
-from recipes.client.transport.permission_advice import Need
-from recipes.client.transport.permission_errors import _needs
+from recipes.client.transport.permission_errors import Need, _needs
 from recipes.client.transport.watch import WatchHub
 from recipes.config.internals import keys_read_by
 from recipes.integrations._outbox.current_limits import CurrentLimits

@@ -15,8 +15,7 @@ from typing import NamedTuple, TypeAlias
 
 from kvserver.proto import auth_pb2
 from recipes.client.key_ranges import to_bytes
-from recipes.client.transport.permission_advice import Need
-from recipes.client.transport.permission_errors import is_granted
+from recipes.client.transport.permission_errors import Need, is_granted
 from recipes.ctl.inventory.permissions import RECIPES
 from recipes.ctl.inventory.service_grants import grants_for
 from recipes.service.recipe_use import RecipeUse

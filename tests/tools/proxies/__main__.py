@@ -34,9 +34,12 @@ from pathlib import Path
 import recipes
 from tests.tools.proxies.proxies import GENERATED, ModuleWriter
 from tests.tools.proxies.service_docstrings import with_docstrings
-from tests.tools.proxies.sources import ROOT, Name, definition, needs_proxy, offered, twin_module
+from tests.tools.proxies.sources import ROOT, Name, needs_proxy, offered, twin_module
 
 TARGET = ROOT / "recipes" / "sync"
+
+HANDWRITTEN = {"Event": "recipes.sync.bridge", "Service": "recipes.sync.service"}
+"""The exports of ``recipes.sync`` that are not generated, with their modules."""
 
 
 def write_all() -> dict[str, str]:
@@ -80,17 +83,8 @@ def write_table(proxies: set[Name]) -> str:
 def write_init(proxies: set[Name]) -> str:
     """Return ``recipes/sync/__init__.py``, which exports the same names as ``recipes``."""
     package = ast.parse((TARGET / "__init__.py").read_text())
-    blocking, shared = [], []
-    for name in recipes.__all__:
-        where = definition(recipes._MODULES[name], name)
-        if name == "Service":
-            # The blocking Service is written by hand, so it is not among the generated proxies.
-            blocking.append((name, "recipes.sync.service"))
-        elif where in proxies:
-            blocking.append((name, twin_module(where[0])))
-        else:
-            shared.append(name)
-    blocking.append(("Event", "recipes.sync.bridge"))
+    modules = {name: twin_module(at) if (at, name) in proxies else "recipes" for name, at in recipes._MODULES.items()}
+    modules |= HANDWRITTEN
     return "\n".join(
         [
             # The package's docstring is written by hand, so it is copied from the existing file.
@@ -98,26 +92,32 @@ def write_init(proxies: set[Name]) -> str:
             "from __future__ import annotations",
             "from importlib import import_module",
             "from typing import TYPE_CHECKING",
+            "import recipes as _recipes",
             "from recipes.sync.proxy_registry import registry as _registry",
+            "from recipes.sync.proxy_table import PROXIED as _PROXIED",
             "if TYPE_CHECKING:",
-            f"    from recipes import {', '.join(shared)}",
-            *(f"    from {module} import {name}" for name, module in blocking),
-            f"__all__ = {sorted([*shared, *(name for name, _ in blocking)])}",
-            f"_MODULES = {dict(sorted(blocking))}",
-            '"""Where each blocking proxy is; every other name is the one of ``recipes``."""',
+            *(f"    from {module} import {name} as {name}" for name, module in modules.items()),
+            "_MODULES = {",
+            '    name: __name__ + module.removeprefix("recipes") if f"{module}.{name}" in _PROXIED else module',
+            "    for name, module in _recipes._MODULES.items()",
+            f"}} | {HANDWRITTEN}",
+            '"""Where each name is. A name without a blocking proxy is the one of ``recipes``."""',
+            "# A type checker would take a computed `__all__` to be empty.",
+            "if not TYPE_CHECKING:",
+            "    __all__ = sorted(_MODULES)",
             "def _load_proxy(kind: type) -> type:",
             '    module = import_module(__name__ + kind.__module__.removeprefix("recipes"))',
             "    proxy: type = getattr(module, kind.__name__)",
             "    return proxy",
             "_registry.load = _load_proxy",
             "def __getattr__(name: str) -> object:",
-            "    if name not in __all__:",
+            "    if name not in _MODULES:",
             '        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")',
-            '    value: object = getattr(import_module(_MODULES.get(name, "recipes")), name)',
+            "    value: object = getattr(import_module(_MODULES[name]), name)",
             "    globals()[name] = value",
             "    return value",
             "def __dir__() -> list[str]:",
-            "    return sorted({*globals(), *__all__})",
+            "    return sorted({*globals(), *_MODULES})",
         ]
     )
 

@@ -265,7 +265,7 @@ def needs_proxy(name: Name) -> bool:
 @cache
 def offered() -> frozenset[Name]:
     """Return everything that ``recipes`` exports."""
-    return frozenset(definition(recipes._MODULES[name], name) for name in recipes.__all__)
+    return frozenset((module, name) for name, module in recipes._MODULES.items())
 
 
 def is_offered(name: Name) -> bool:

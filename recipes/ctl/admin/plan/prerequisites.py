@@ -10,13 +10,12 @@ from recipes._runtime.denied_requests import if_permitted
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.auth import Permission
 from recipes.client.client import Client
-from recipes.client.transport.permission_advice import Need
-from recipes.client.transport.permission_errors import is_granted
+from recipes.client.transport.permission_errors import Need, is_granted
 from recipes.config.admin.preview import preview_start
 from recipes.config.documents.document import Raw
 from recipes.config.hot_config import HotConfig
 from recipes.config.keys import HISTORY
-from recipes.config.reading.reload_problems import describe_version
+from recipes.config.reporting.reports import describe_version
 from recipes.ctl.admin.plan.findings import Finding, Plan, listed
 from recipes.ctl.inventory.reading.access import User, own_user, permissions_of
 from recipes.ctl.inventory.service_grants import grants_for

@@ -5,8 +5,8 @@ An item's key is only short-lived proof of the put: a consumer may finish the it
 - every attempt is conditional on the queue's *fence* key being unchanged since an earlier revision;
 - after a lost response the producer writes the fence, which voids that attempt if it is still in flight. Other
   producers whose attempts are voided too simply retry;
-- the store's history then shows whether the item ever existed (``key_history.py``). The producer
-  retries only if it did not.
+- the store's history then shows whether the item ever existed (:func:`key_existed`). The producer retries only if it
+  did not.
 
 The first attempt of a put without an id, a delay or a size limit is sent by
 :mod:`recipes.jobs.queue.producing.group_commit`, and its position may be from before the call. So every later attempt
@@ -31,8 +31,11 @@ from recipes._runtime.denied_requests import IfPermitted
 from recipes._runtime.enum_names import plain_text
 from recipes._runtime.event_loops.loop_bypass import to_loop
 from recipes._runtime.loggers import get_logger
+from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once, seconds_until
+from recipes.client.internals import outage_note
 from recipes.client.lease_clock import now
+from recipes.client.session import Session
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Txn
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, OutcomeUnknownError
@@ -41,7 +44,6 @@ from recipes.jobs.queue.keys import DEAD, RECEIPTS
 from recipes.jobs.queue.legacy_record import is_copy, legacy_key
 from recipes.jobs.queue.producing.capacity import Capacity, Usage
 from recipes.jobs.queue.producing.group_commit import GroupCommit, PendingPut
-from recipes.jobs.queue.producing.key_history import key_existed
 from recipes.jobs.queue.search import Search
 from recipes.jobs.queue.status import find_job
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
@@ -50,6 +52,9 @@ logger = get_logger(__name__)
 
 DUE_TICK_SECONDS = 0.001 + 2 * time.get_clock_info("monotonic").resolution
 """After this long the due time, in milliseconds, has certainly advanced, also with the coarse clock of Windows."""
+
+SENTINEL_TTL = 10
+"""TTL of the sentinel key in seconds, in case this process dies during the check."""
 
 
 class Enqueue:
@@ -374,3 +379,39 @@ class Enqueue:
         except ClientError as error:
             message = f"{error.message}; whether item {name} was put is still unknown"
             raise OutcomeUnknownError(error.code, message, id=name) from error
+
+
+async def key_existed(client: Client, key: str, *, since: int, timeout: float) -> bool:
+    """Return whether a key existed at any time after revision ``since``.
+
+    A write with an unknown outcome may have been applied, and its key may already have been consumed and deleted. A
+    watch from an earlier revision replays that write as an event. Only a later event proves that there is no such
+    event, so a sentinel key is written just after the key in question. The sentinel is leased, so it is always cleaned
+    up.
+
+    Args:
+        client: The client.
+        key: The key.
+        since: A revision from before the key was first written.
+        timeout: Deadline in seconds.
+
+    Raises:
+        CompactedError: the history after ``since`` was compacted.
+        DeadlineExceededError: the check timed out.
+        ClientError: a request was rejected or the cluster is unreachable.
+    """
+    try:
+        async with asyncio.timeout(timeout):
+            if await client.get(key, timeout=timeout) is not None:
+                return True
+            async with Session(client, ttl=SENTINEL_TTL) as session:
+                last = (await client.put(f"{key}/", "", lease=session, timeout=timeout)).revision
+                async with client.watch(key, range_end=f"{key}0", start_revision=since + 1, deletes=False) as events:
+                    async for event in events:
+                        if event.key == key or event.revision >= last:
+                            return event.key == key
+                raise AssertionError("a watch ends with an error or when it is closed")
+    except TimeoutError as error:
+        raise DeadlineExceededError(
+            f"timed out after {timeout:g} s checking whether {key!r} existed{outage_note(client)}"
+        ) from error

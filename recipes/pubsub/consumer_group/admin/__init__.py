@@ -1,4 +1,4 @@
-"""What an operator does to a group: pause, skip, seek, and retry its dead letters.
+"""What an operator does to a group: pause, skip and seek.
 
-Start with ``group_admin.py``.
+Start with ``steering.py``.
 """

@@ -18,7 +18,7 @@ from recipes.config.internals import reader_record, readers_of, service_config
 from recipes.config.json_schema.bases import Base
 from recipes.config.model.binding import Binding, raw_of
 from recipes.config.reading.loader import LoadedConfig, Loader
-from recipes.config.reading.reload_problems import ReloadProblems
+from recipes.config.reporting.reports import ReloadProblems
 from recipes.config.secrets.settings_sources import (
     as_directories,
     create_without_files,

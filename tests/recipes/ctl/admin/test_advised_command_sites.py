@@ -27,11 +27,11 @@ VARIABLE = "*"
 """Stands for a command whose name is not a literal."""
 
 RUN_ELSEWHERE = {
-    "permission_advice: role grant-recipe": "client/test_permission_advice.py",
-    "permission_advice: role grant-permission": "client/test_permission_advice.py",
+    "permission_errors: role grant-recipe": "client/test_permission_advice.py",
+    "permission_errors: role grant-permission": "client/test_permission_advice.py",
     "lock_grant: role grant-recipe": "client/test_permission_advice.py",
     "lock_grant: role grant-permission": "client/test_permission_advice.py",
-    "backlog_limit: role grant-service": "ctl/inventory/test_topic_grants.py",
+    "retention: role grant-service": "ctl/inventory/test_topic_grants.py",
     "start_checks: role grant-recipe": "ctl/inventory/test_topic_grants.py",
     "locks: elections": "ctl/inventory/test_commands.py",
     "undelete: undelete": "ctl/admin/test_undelete.py",

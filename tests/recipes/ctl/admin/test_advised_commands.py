@@ -21,7 +21,7 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, ConfigStore, Lock, Once, Queue, Registry, Resync, Service, Topic
-from recipes.config.reading.reload_problems import ReloadProblems
+from recipes.config.reporting.reports import ReloadProblems
 from recipes.ctl.cli import main
 from recipes.ctl.inventory.alerts.group_causes import group_cause
 from recipes.ctl.inventory.backlogs import growth
@@ -245,7 +245,7 @@ async def removed_task(kv: Client, operator: Operator) -> None:
     assert "deleted" in await operator.follow(operator.caplog.text, "cron delete", SCHEDULE="leap")
 
 
-@covers("reload_problems: config")
+@covers("reports: config")
 async def rejected_settings(kv: Client, operator: Operator) -> None:
     store = ConfigStore(kv, NAME)
     first = await store.publish({"size": 1}, why="the first one")

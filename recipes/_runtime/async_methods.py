@@ -1,25 +1,36 @@
-"""Makes an async method use its arguments as they were when it was called.
+"""Decorators that act when an async method is called, before its result is awaited.
 
-A coroutine starts only when it is awaited, and may then continue on the background loop. By then, a caller that
-collects several calls for ``asyncio.gather`` may have modified the dict that it passed, to reuse it for the next call.
+They copy the arguments of the call, and report a call whose result is never awaited.
 """
 
 from __future__ import annotations
 
 import inspect
+import weakref
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import wraps
 from typing import Any, NoReturn, TypeVar, cast
 
 from recipes._runtime.callables import mark_coroutine_function
+from recipes._runtime.event_loops.loop_bypass import running_loop
+from recipes._runtime.loggers import get_logger
+
+# Only the methods of a service report that they were not awaited.
+logger = get_logger("recipes.service.unawaited")
 
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 _IMMUTABLE = (bytes, str, type(None))
 
+T = TypeVar("T")
+
 
 def captures(**copiers: Callable[[Any], object]) -> Callable[[F], F]:
     """Decorate an ``async def`` method so that the named arguments are copied when it is called, not when awaited.
+
+    A coroutine starts only when it is awaited, and may then continue on the background loop. By then, a caller that
+    collects several calls for ``asyncio.gather`` may have modified the dict that it passed, to reuse it for the next
+    call.
 
     Each keyword names a parameter and its copy function. For a ``**`` parameter, the function is applied to each
     keyword argument.
@@ -88,3 +99,44 @@ def shallow_copy(argument: Any) -> Any:
 
 async def _raise(error: Exception) -> NoReturn:
     raise error
+
+
+def reported_if_dropped(coroutine: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+    """Return a coroutine that logs an error if it is dropped without having run. On an event loop, do nothing.
+
+    A plain endpoint cannot await, so it seems to succeed although nothing was sent. Python's own warning is easy to
+    miss, is shown once per line of code, and does not say what to do instead.
+    """
+    if running_loop() is not None:
+        return coroutine
+
+    async def run() -> T:
+        finalizer.detach()
+        return await coroutine
+
+    outer = run()
+    outer.__qualname__ = coroutine.__qualname__  # type: ignore[attr-defined]
+    finalizer = weakref.finalize(outer, _report, coroutine)
+    return outer
+
+
+def _report(coroutine: Coroutine[Any, Any, object]) -> None:
+    coroutine.close()
+    logger.error(
+        "%s() was called in a plain function and never awaited, so nothing was sent: pass its result to "
+        "svc.from_thread(), or make the caller async and await it",
+        coroutine.__qualname__,  # type: ignore[attr-defined]
+    )
+
+
+def must_be_awaited(method: F) -> F:
+    """Apply :func:`reported_if_dropped` to the results of an ``async def`` method.
+
+    The result is an ordinary function that counts as a coroutine function, as frameworks and ``unittest.mock`` expect.
+    """
+
+    @wraps(method)
+    def call(*args: object, **kwargs: object) -> Coroutine[Any, Any, object]:
+        return reported_if_dropped(method(*args, **kwargs))
+
+    return cast(F, mark_coroutine_function(call, for_inspect=True))
