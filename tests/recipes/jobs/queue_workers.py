@@ -14,8 +14,7 @@ from kvserver.proto.rpc_pb2 import RangeResponse, TxnResponse
 from recipes import Job, Queue
 from recipes._core.handlers.crash_isolation import Suspicion, process_isolation
 from recipes.client.transport.channel import Channel
-from recipes.jobs.queue.consuming import ack_batcher
-from recipes.jobs.queue.consuming import candidates as queue_candidates
+from recipes.jobs.queue.consuming import ack_batcher, claims
 from recipes.testing import expire_session
 from tests.support.waiting import eventually
 
@@ -25,7 +24,7 @@ HEADERS = pytest.mark.parametrize("headers", [None, {"trace": "1"}], ids=["plain
 
 def freeze_worker_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a worker remembers does not age, so that counts do not depend on the machine."""
-    monkeypatch.setattr(queue_candidates, "now", lambda: 1.0)
+    monkeypatch.setattr(claims, "now", lambda: 1.0)
     monkeypatch.setattr(ack_batcher, "ACK_WAIT_SECONDS", 3600)
 
 
