@@ -76,7 +76,9 @@ AREAS = {
         ("tests/recipes/pubsub/",),
     ),
     "topics": Area(_in("recipes/pubsub", "topic subscriber trimmer"), ("tests/recipes/pubsub/",)),
-    "queue": Area(("recipes/jobs/queue/*",), _in("tests/recipes", "jobs/ service/calls/ ctl/admin/test_queue_jobs.py")),
+    "queue": Area(
+        ("recipes/jobs/queue/**/*",), _in("tests/recipes", "jobs/ service/calls/ ctl/admin/test_queue_jobs.py")
+    ),
     "cron": Area(("recipes/jobs/cron/*",), _in("tests/recipes", "jobs/ ctl/admin/test_cron.py")),
     "schedules": Area(("recipes/jobs/schedules/*",), _in("tests/recipes", "jobs/ service/test_task_schedules.py")),
     "settings": Area(
