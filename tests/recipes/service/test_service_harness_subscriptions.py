@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import takewhile
 
 import pytest
 
@@ -87,3 +88,50 @@ def test_harness_runs_the_delayed_task_that_a_released_message_waits_for(kv_serv
         svc.publish("orders", "shipped")
         harness.run_until_idle()
     assert events == ["attempt 1", "attempt 1", "shipped"]
+
+
+def test_harness_writes_nothing_for_handlers_that_the_test_does_not_use(kv_service):
+    svc = sync.Service("billing")
+    handled = []
+
+    def record(event: str) -> None:
+        handled.append(event)
+
+    def forward(event: str) -> None:
+        svc.publish("used", event)
+
+    task = svc.task(name="used")(forward)
+    svc.subscribe("used")(record)
+    for number in range(3):
+        svc.task(name=f"unused{number}")(record)
+        svc.subscribe(f"unused{number}")(record)
+    harness = kv_service(svc)
+    with svc:
+        task.enqueue("a")
+        start = svc.client.range("any").revision + 1
+        harness.run_until_idle()
+        svc.client.put("end", "")
+        with svc.client.watch("", prefix=True, start_revision=start) as events:
+            written = list(takewhile(lambda key: key != "end", (event.item.key for event in events)))
+    assert handled == ["a"]
+    assert [key for key in written if "unused" in key] == []
+
+
+def test_harness_runs_a_retried_dead_letter_of_an_empty_topic(kv_service):
+    svc = sync.Service("billing")
+    calls = []
+
+    @svc.subscribe("orders", max_tries=1)
+    def fail_once(event: str) -> None:
+        calls.append(event)
+        assert len(calls) > 1
+
+    harness = kv_service(svc)
+    with svc:
+        svc.publish("orders", "a")
+        harness.run_until_idle(allow_dead_letters=True)
+        topic = sync.Topic(svc.client, "orders")
+        topic.trim(keep=0)
+        topic.consume("billing").retry()
+        harness.run_until_idle()
+    assert calls == ["a", "a"]
