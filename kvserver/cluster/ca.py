@@ -31,7 +31,7 @@ SAVED = (*PUBLIC, *KEYS, ISSUED)
 """The files written by ``kvserver cert save``."""
 
 MACHINE_CERTIFICATES = ("admin.crt", "console.crt", "member.crt")
-"""Each machine's certificates: root user, client without a user, and member. The last one's expiry renews all."""
+"""Each machine's certificates: root user, client without a user, and member. All are renewed with ``member.crt``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,7 +66,7 @@ class LeaseDeadlines:
         self._deadlines: dict[int, float] = {}
         """By lease, on the monotonic clock. Unlike the lessor's, they include no grace period."""
         self._unsynced: dict[int, float] = {}
-        """For each lease with a line that is not synced, the earliest deadline that a power loss may leave."""
+        """For each lease whose latest line is not synced, the earliest deadline on disk after a power loss."""
 
     async def restore(self, *, may_have_users: bool) -> None:
         """Shorten the leases to their deadlines, start recording, and wait until the overdue ones are revoked.
@@ -107,7 +107,7 @@ class LeaseDeadlines:
             self._file.close()
 
     def _read(self) -> tuple[dict[int, float], bool]:
-        """Return the last server's deadlines, and whether it had users at its end."""
+        """Return the previous server's lease deadlines, and whether it still had clients when it ended."""
         deadlines: dict[int, float] = {}
         was_in_use = False
         with suppress(FileNotFoundError), open(self._path, "rb") as file:

@@ -117,7 +117,7 @@ class EmbeddedServer:
         deadlines.close(is_unused=self._is_unused)
 
     def _stop_soon(self, received: signal.Signals) -> None:
-        """Let the users finish first: systemd signals them at the same time, and they have locks to release."""
+        """Stop after the last client. systemd signals the clients at the same time, and they have locks to release."""
         log.info("received signal; shutting down after the last user", extra={"signal": received.name})
         self._idle_seconds = 0.0
         self._stop_at = min(self._stop_at, time.monotonic() + limits.EMBEDDED_STOP_SECONDS_MAX)
@@ -156,7 +156,7 @@ class EmbeddedServer:
 
 
 def _mark_created(marker: Path) -> None:
-    """Finish a new store. An existing one may be tracked in git, which must then see its new log segments."""
+    """Mark a new store as created, and hide it from git. An existing store may be tracked, so it is left alone."""
     if not marker.exists():
         _ignore_in_git()
         marker.touch()
@@ -295,7 +295,7 @@ class _Address:
 
 
 def _is_awaited_by_init(users_lock: str) -> bool:
-    """Return whether process 1 is a user, is blocked in ``wait()``, and has no other child than this process.
+    """Return whether PID 1 is a client of this server, is blocked in ``wait()``, and has no other child.
 
     Process 1 of a container is the one application that cannot be kept from waiting for the server, because the kernel
     makes it the parent of every orphan. If it is a user and waits until it has no children, it waits for a server that

@@ -124,7 +124,7 @@ class Txn:
 
     @classmethod
     def of_path(cls, operations: list[RequestOp], length: int) -> Txn:
-        """Return an unconditional txn of the operations that remain of one with this length."""
+        """Return an unconditional txn of the operations left after pruning. ``length`` is that of the original txn."""
         txn = cls(TxnRequest())
         txn.success = txn._requests(operations, sys.maxsize)
         txn.length = length

@@ -170,7 +170,7 @@ class NamedEvent:
         self._handle = _checked(_create_event(None, False, False, name))
 
     def take(self) -> bool:
-        """Return whether it was set, and clear it."""
+        """Return whether the event was set, and clear it."""
         return _wait(self._handle, 0) == _WAIT_OBJECT_0
 
     def close(self) -> None:

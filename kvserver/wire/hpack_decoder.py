@@ -64,7 +64,7 @@ _SHAPES_MAX = 256
 """The number of cached shapes. A client can send any number of shapes without an insertion."""
 
 _SHAPE_TABLE_BYTES_MIN = 512
-"""A smaller table may evict an entry immediately."""
+"""The smallest dynamic table for which shapes are cached. A smaller table may evict an entry immediately."""
 
 _OWN_LITERAL = b"\x00\x0cgrpc-timeout"
 

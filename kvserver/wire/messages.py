@@ -139,7 +139,7 @@ class MessageAssembler:
 
     @property
     def declared_bytes(self) -> int:
-        """The full size of the incomplete message, or that of a prefix if its own has not arrived."""
+        """The full size of the incomplete message, or the size of a prefix while the prefix is still incomplete."""
         return self._needed
 
     def feed(self, data: bytes) -> Iterator[bytes]:

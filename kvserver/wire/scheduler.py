@@ -28,10 +28,10 @@ class Deferring(Protocol):
 
     @property
     def deferred_bytes(self) -> int:
-        """The memory of its deferred requests; 0 if there are none."""
+        """The memory of the connection's deferred requests; 0 if there are none."""
 
     def run_deferred(self, count: int) -> None:
-        """Handle up to ``count`` of them, oldest first."""
+        """Handle up to ``count`` deferred requests, oldest first."""
 
 
 class Scheduler:

@@ -65,7 +65,7 @@ class FunctionMonitor:
         register_after_fork(self)
 
     def after_fork(self) -> None:
-        """Leave the running calls to the parent."""
+        """Forget the running calls in a forked child, because they run only in the parent."""
         self._running = {}
         self._timer_loop = None
 
@@ -102,7 +102,7 @@ class FunctionMonitor:
         self._hung.discard()
 
     def _begin(self, call: MonitoredCall) -> None:
-        """Note a running call. All calls share one timer, since a broadcast handler's are hot."""
+        """Note a running call. All calls share one timer, because a broadcast handler's calls are a hot path."""
         self._running[call] = now()
         if self._timer_loop is None or self._timer_loop.is_closed():
             self._timer_loop = running_loop() or background_loop()
@@ -174,7 +174,7 @@ class Listeners:
         self._listeners: list[Callable[..., object]] = []
 
     def add(self, listener: Callable[..., object]) -> None:
-        """Add a listener. That of a blocking program is monitored on the thread that runs it."""
+        """Add a listener. A blocking program's listener is monitored on the thread that runs it."""
         monitor = FunctionMonitor(self._client, self._role, listener, self._owner, recipe=self._recipe)
         self._monitors.append(monitor)
         monitored = partial(_monitored, monitor)
@@ -185,7 +185,7 @@ class Listeners:
         return list(self._listeners)
 
     def close(self) -> None:
-        """End their problems. The listeners stay."""
+        """End the listeners' problems. The listeners stay registered."""
         for monitor in self._monitors:
             monitor.close()
 

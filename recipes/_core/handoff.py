@@ -22,7 +22,7 @@ from recipes.client.txn import Compare, CreateRevision, Operation, Put, Txn
 from recipes.errors import LeaseNotFoundError, OutcomeUnknownError, UnavailableError
 
 RECEIPT_SECONDS = 600.0
-"""How long a prepared operation stays valid, and its id is recognised: far longer than a failover, at one small key."""
+"""How long a prepared operation stays valid and deduplicated. Far longer than a failover; it costs one small key."""
 
 
 @dataclass(frozen=True, slots=True)

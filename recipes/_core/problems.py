@@ -19,7 +19,7 @@ from recipes.client.lease_clock import now
 
 FLAPPING_WARNINGS = 3
 FLAPPING_SECONDS = 60.0
-"""After so many warnings within this time, a problem's changes are not logged. Its last line is then a warning."""
+"""After ``FLAPPING_WARNINGS`` warnings within this time, a problem's changes are not logged after the last warning."""
 
 
 class ProblemReporter:

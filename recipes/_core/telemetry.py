@@ -39,10 +39,10 @@ Attributes = dict[str, str | int]
 _reported: set[type[Exception]] = set()
 
 LIST_MEMBERS_MAX = {"baggage": 180, "tracestate": 32}
-"""The W3C headers that are one list for all tools. A receiver may discard a longer list as a whole."""
+"""The maximum number of members of the W3C headers that all tools append to. A receiver may discard a longer list."""
 
 LIST_BYTES_MAX = 8192
-"""The same for the size of a list."""
+"""The maximum size of ``baggage`` or ``tracestate``. A receiver may discard a larger header as a whole."""
 
 
 class HasHeaders(Protocol):

@@ -25,7 +25,7 @@ RETRY_SECONDS = 0.1
 """The interval between attempts to emit a postponed record."""
 
 RETRY_WAIT_SECONDS = 0.01
-"""How long such an attempt waits. Without any wait, it would never get its turn at a handler that is in heavy use."""
+"""How long a retry waits for the handler's lock. Without any wait, it would never get a lock that is in heavy use."""
 
 END_SECONDS = 1.0
 """How long a loop that is ending waits for its postponed records to be emitted."""

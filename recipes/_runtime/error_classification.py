@@ -54,7 +54,7 @@ _DEFINITE_CODES = frozenset(
 )
 
 _LONG_PASSWORD_TEXT = "bcrypt: password length exceeds 72 bytes"
-"""Its code is UNKNOWN, although the server hashes a password before it changes anything."""
+"""This error has the code UNKNOWN, but nothing was applied: the server hashes a password before any change."""
 
 _NO_ROOM_FOR_REQUEST_TEXTS = (
     "etcdserver: too many requests",

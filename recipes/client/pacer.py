@@ -23,7 +23,7 @@ from recipes.errors import ClientError, is_outage
 
 PROMPT_ALLOWANCE = 9
 SLOW_ALLOWANCE = 3
-"""How many requests may follow a prompt response and a slow one."""
+"""How many requests may be sent after a slow response. ``PROMPT_ALLOWANCE`` applies after a fast one."""
 
 SLOW_SECONDS = 0.5
 """From this response time on, the cluster counts as overloaded. It is a tenth of the default timeout."""
@@ -111,7 +111,7 @@ class Pacer:
 
 
 def pacer_of(error: Exception | None) -> Pacer | None:
-    """Return where the retry of a request that has timed out waits for its turn, or None after any other error."""
+    """Return the pacer that admits the retry of a request that has timed out, or None after any other error."""
     return _timeouts.get(error) if isinstance(error, ClientError) else None
 
 

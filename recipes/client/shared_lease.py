@@ -38,7 +38,7 @@ KEEP_SECONDS_MAX = 10 * 365 * 86_400.0
 """The maximum retention. A larger value is almost certainly in the wrong unit."""
 
 REPORT_SECONDS = 0.1
-"""Lets a request that times out raise its own error, which names the cause."""
+"""Extra time beyond the timeout, so that a request that times out can raise its own error, which names the cause."""
 
 CACHED_LEASES = 1024
 """Size of each client's lease cache. A miss costs one request."""

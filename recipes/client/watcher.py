@@ -31,7 +31,7 @@ QUEUE_EVENTS_LOW = 512
 
 QUEUE_BYTES_MAX = 64 * 1024 * 1024
 QUEUE_BYTES_LOW = QUEUE_BYTES_MAX // 8
-"""The same marks in bytes."""
+"""The high-water and low-water marks in buffered bytes."""
 
 UNREAD_BYTES_MAX = 256 * 1024 * 1024
 """Bytes buffered across a client's watchers above which each receives one response at a time."""

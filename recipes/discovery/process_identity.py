@@ -13,7 +13,7 @@ def own_identity() -> str:
 
 
 def has_exited(identity: str) -> bool:
-    """Return whether a process is certainly gone. False if it is out of sight, or if the identity is empty."""
+    """Return whether a process has certainly exited. False for another machine or container, or an empty identity."""
     pid, _, scope = identity.partition("@")
     return scope == _scope() and pid_has_exited(pid)
 

@@ -90,7 +90,7 @@ class RemovalGrace:
         return True
 
     def take_replaced(self, instances: Iterable[Instance]) -> list[Change]:
-        """Return the removals of kept instances whose address another one has, as after a restart with a new ID."""
+        """Return removals for kept instances whose address a new instance has, as after a restart with a new ID."""
         if not self._kept:
             return []
         kept_ids = {kept.instance.id for kept in self._kept.values()}

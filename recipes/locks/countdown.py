@@ -31,7 +31,7 @@ from recipes.client.transport.watch import Subscription, WatchHub, WatchSink, Wa
 from recipes.errors import ClientError
 
 CROWD = 16
-"""With this many waiters on one client, all of them count: an event costs about as much as sorting this many keys."""
+"""With this many waiters on one client, they all count deletions. An event costs as much as sorting this many keys."""
 
 RECENT_MAX = 1024
 """The number of deletions remembered for waiters whose response arrives after later events."""
@@ -54,7 +54,7 @@ class Waiter:
     wake: Wake
 
     def count(self, deletions: Iterable[tuple[int, int]]) -> None:
-        """Count deletions of whole revisions, each given as its revision and the create revision of its key."""
+        """Count deletions, each given as its revision and its key's create revision. Pass whole revisions only."""
         counted = self.revision
         for revision, created in deletions:
             if revision > counted:

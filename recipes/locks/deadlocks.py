@@ -48,13 +48,13 @@ from recipes.locks.fencing import Held
 logger = get_logger(__name__)
 
 LONG_WAIT_SECONDS = 1.0
-"""How long a contender waits in its queue before it is checked for a wait for itself."""
+"""How long a contender waits in the queue before the check for a self-deadlock runs."""
 
 OVERDUE_SECONDS = 60.0
-"""How much later it is checked again, when its wait is too long even for a follow-up task."""
+"""The delay before the second check for a self-deadlock. A wait this long is too long even for a follow-up task."""
 
 WARNINGS_MAX = 256
-"""Bounds the warnings of a program whose lock names begin with a value."""
+"""The maximum number of warnings. It matters if a program's lock names begin with a variable part."""
 
 declared_as: ContextVar[str | None] = ContextVar("recipes_lock_declaration", default=None)
 """Identifies the locked function or the template for which a service is acquiring a lock."""
@@ -86,7 +86,7 @@ def record_contender(contender: Contender) -> None:
 
 
 def record_future(held: Held, future: object) -> None:
-    """Record that a lock is held until a future is done. That of asyncio needs its loop, just as a task does."""
+    """Record that a lock is held until a future is done. An asyncio future needs its loop to run, as a task does."""
     contender = cast(Contender, held._contender)
     contender.is_in_block = False
     if isinstance(future, asyncio.Future):
@@ -177,14 +177,14 @@ class _Holder:
 _holders: WeakKeyDictionary[object, _Holder] = WeakKeyDictionary()
 
 _enclosing: ContextVar[tuple[tuple[_Holder, int], ...]] = ContextVar("recipes_enclosing_holders", default=())
-"""The holders that have started the current code, each with the number of its acquisitions until then."""
+"""The lock holders from which the current code was started, each with its number of acquisitions at that time."""
 
 _warned: set[str] = set()
 """The declarations whose wait was reported as a possible deadlock."""
 
 
 def first_word(name: str) -> str:
-    """Return what stands for the declaration of a lock without a template: an f-string gives each call another name.
+    """Return a lock name's first word, which identifies the call site even if an f-string varies the rest.
 
     >>> first_word("orders/7"), first_word("user17")
     ('orders', 'user')

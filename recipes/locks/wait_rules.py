@@ -136,7 +136,7 @@ class Exclusive:
             request.compare.append(term.encode(namespace))
 
     async def settle(self, client: Client, timeout: float) -> None:
-        """Establish or relax ``terms``, or raise if other clients use different ones."""
+        """Store or relax the queue's preconditions (``terms``), or raise if other clients use different ones."""
 
 
 class Standby(Exclusive):
@@ -396,7 +396,7 @@ class JoinTxn:
         return self._with_put(request)
 
     def widen(self) -> bool:
-        """After a failed txn, drop one optimisation. Return False if none is left, so that the response has the key."""
+        """After a failed txn, drop one optimisation. Return False if none is left; the response then has the key."""
         if self._is_optimistic:
             self.rebuild()
         elif not self.request.failure:

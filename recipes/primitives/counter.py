@@ -34,7 +34,7 @@ OPERATION_BYTES = 8
 """Random bytes in the id of an operation."""
 
 STARVATION_FRACTION = 0.1
-"""The fraction of its timeout after which a starving client takes the head start."""
+"""The fraction of its timeout after which a client that keeps losing conflicts takes priority over the others."""
 
 CONFLICTS = 2
 """Consecutive conflicts after which a client backs off."""

@@ -16,7 +16,7 @@ from recipes.pubsub.subscriber import to_message
 from recipes.pubsub.trimmer import SCAN_KEYS
 
 GROWTH = 32
-"""Each read is so many times longer than the last. The first has one key, since usually nothing is overdue."""
+"""Each read is this many times longer than the last. The first has one key, since usually nothing is overdue."""
 
 
 class OverdueMessages:
@@ -27,7 +27,7 @@ class OverdueMessages:
         self._keys = keys
         self._seconds = seconds
         self._sighting = (0, -math.inf)
-        """A revision and when it was seen, on the monotonic clock. That dates the messages that have no time."""
+        """A revision and when it was seen, on the monotonic clock. This bounds the age of messages without a time."""
         self._old_through = 0
 
     async def through(self) -> int:

@@ -87,7 +87,7 @@ async def read_state(
 async def write_policy(
     client: Client, state: RetentionState, policy: RetentionPolicy, lease: int | None = None
 ) -> None:
-    """Record a policy that differs from the stored one. After a conflict or on a full store, the next check does."""
+    """Store a policy that differs from the stored one. After a conflict or on a full store, the next check retries."""
     key = state.keys.policy
     record = state.get(key)
     if record is not None and record.lease_id == (lease or 0) and state.policy == policy:

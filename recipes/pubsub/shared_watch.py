@@ -118,7 +118,7 @@ class Inbox(Generic[T]):
 
 
 class _SharedWatch(WatchSink, Generic[T]):
-    """One watch on the server, and the inboxes that it fills. A paused one has a single inbox."""
+    """One watch on the server, and the inboxes that it fills. A paused watch has a single inbox."""
 
     def __init__(
         self, hub: WatchHub, state: ClientState, spec: WatchSpec, cut: int, decode: Decode[T], start_revision: int

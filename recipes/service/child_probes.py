@@ -36,7 +36,7 @@ METRICS_SECONDS = 5.0
 """How long a scrape waits for a child before it leaves that child out."""
 
 _forking_for: ContextVar[tuple[object, ...]] = ContextVar("recipes_forking_for", default=())
-"""The remote functions that the child being forked has to serve. Any other forked child closes their pipes."""
+"""The remote functions that the child being forked has to serve. Any other forked child closes the pipes."""
 
 
 class _RemoteFunction(Generic[T]):

@@ -21,11 +21,11 @@ logger = get_logger(__name__)
 POLL_SECONDS = 0.25
 
 POLLS_MAX = 1200
-"""Five minutes: a program may run migrations between the start of its service and that of its server."""
+"""Polls for five minutes, because a program may run migrations between starting its service and its server."""
 
 
 class ReloaderGuard:
-    """A resource of a blocking service. An async one cannot run while its program blocks in a reloader."""
+    """A resource of a blocking service only. An async service cannot run while its program blocks in a reloader."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime

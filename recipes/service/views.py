@@ -88,7 +88,7 @@ class Views:
             raise (error.exceptions[0] if isinstance(error, ExceptionGroup) else error) from None
 
     async def close(self) -> None:
-        """Close the views. The next start opens them again, except late ones that are closed or rejected."""
+        """Close the views. The next start reopens them, except closed or rejected views added after the start."""
         self._is_open = False
         for view in self._late.copy().values():
             if internals.is_rejected(view):

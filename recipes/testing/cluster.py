@@ -156,7 +156,7 @@ class ClusterMember:
 
 
 def _reserve(reserved: ExitStack) -> int:
-    """Reserve a port that only a member can share."""
+    """Reserve a port. Where ``SO_REUSEPORT`` is used, a member can bind it while it stays reserved."""
     listener = reserved.enter_context(socket.socket())
     if _SHARES_PORTS:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)

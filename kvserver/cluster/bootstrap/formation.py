@@ -297,14 +297,14 @@ class Formation:
         )
 
     def _has_proposed_to_none_of(self, machines: Iterable[Applicant]) -> bool:
-        """Return whether this machine is a proposer whose ID none of the other machines depends on."""
+        """Return whether this machine has proposed a cluster in which none of these other machines is a founder."""
         if self._promise is None:
             return False
         proposer, *others = _ids(self._promise.founders)
         return proposer == self._machine.id and set(others).isdisjoint(_ids(machines))
 
     def _yields_to(self, twin: MachineStatus) -> bool:
-        """Return whether another machine with this machine's ID keeps it. Of two that have moved, exactly one does."""
+        """Return whether to give up this machine's ID to a clone that has it too. If both have moved, only one does."""
         twin_has_moved = twin.promise and twin.promise.has_moved(twin.machine)
         if twin.cluster_id or not twin_has_moved:
             return True

@@ -60,7 +60,7 @@ class LinearizableReads:
 
     @property
     def has_reserve(self) -> bool:
-        """Whether an urgent or internal read fits into the room that the others cannot take."""
+        """Whether there is room for an urgent or internal read. These may exceed the limit for ordinary reads."""
         return len(self.waiting) < 2 * limits.PENDING_READS_MAX
 
     def ask(self, now: int) -> None:

@@ -66,7 +66,7 @@ class DiskGuard:
         self._saving_bytes = 0
         """The room for the snapshot that is being saved, or 0."""
         self._saved_bytes = 0
-        """The part of it that is written."""
+        """The bytes already written of the snapshot that is being saved."""
         wal.bytes_to_keep_free = self._bytes_to_keep_free
 
     def tick(self) -> None:
@@ -92,7 +92,7 @@ class DiskGuard:
         self._saved_bytes = 0
 
     def snapshot_ended(self) -> None:
-        """Release that room."""
+        """Release the room that was reserved for the snapshot."""
         self._saving_bytes = 0
 
     def _check(self, data: Volume, wal: Volume) -> None:

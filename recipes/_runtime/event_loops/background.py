@@ -49,7 +49,7 @@ STOP_SECONDS_MAX = 2.0
 """How long process exit waits for cleanup."""
 
 STUCK_STOP_SECONDS = 0.2
-"""How long it waits for the background loop if a holder has not stopped. That loop may be waiting for its thread."""
+"""How long the exit waits for the background loop if a lock or claim is still in use, which may block that loop."""
 
 DAEMON_DELAY_SECONDS = 5.0
 """How long a daemon thread's event loop waits for a lease during the exit. The process has usually ended by then."""
@@ -153,7 +153,7 @@ class _LoopThread:
         self.started = None
 
     def stop(self, seconds: float = STOP_SECONDS_MAX) -> None:
-        """Stop the loop, and wait at most so long for its thread."""
+        """Stop the loop, and wait a limited time for its thread."""
         if self.started is not None and not self.started[0].is_closed():
             loop, thread = self.started
             loop.call_soon_threadsafe(loop.stop)
@@ -381,7 +381,7 @@ async def _end_all() -> None:
 
 
 def _hide_losses_of_daemons() -> None:
-    """Print no traceback for a daemon thread that ends because the exit has taken its right or stopped its call."""
+    """Print no traceback for a daemon thread whose lock or call is ended by the exit of the process."""
     report = threading.excepthook
 
     def report_other_errors(failure: threading.ExceptHookArgs) -> None:

@@ -19,14 +19,14 @@ class Right(Protocol):
     """A right that has not been released."""
 
     def key_in_use(self) -> bytes | None:
-        """Return its absolute key if a thread other than the main one may still work under it. Safe on any thread."""
+        """Return the right's absolute key if a thread other than the main one may still work under it. Thread-safe."""
 
     def exclusive_until(self) -> float:
-        """Return the earliest time at which another process may get it, on the lease clock. Safe on any thread."""
+        """Return the earliest time at which another process may get the right, on the lease clock. Thread-safe."""
 
 
 rights: set[ref[Right]] = set()
-"""Not a ``WeakSet``, which is slower, and which other threads must not change during an iteration."""
+"""The unreleased rights. A ``WeakSet`` would be slower, and must not be changed by other threads during iteration."""
 
 after_fork_in_child(rights.clear)
 

@@ -82,7 +82,7 @@ class ThreadPool:
 
 
 handler_threads = ThreadPool("recipes-work", spare_threads=0)
-"""For handlers, such as a queue's. A connection that one keeps in a ``threading.local`` must not go stale."""
+"""The pool for handlers. It keeps no idle threads, so a connection in a ``threading.local`` cannot go stale."""
 
 callback_threads = ThreadPool("recipes-callbacks", spare_threads=4)
 """For listeners, change callbacks and validators. They run too rarely to find a thread unless some are kept."""

@@ -32,7 +32,7 @@ def prepare_directory(files: EmbeddedFiles) -> None:
 
 
 def has_store(files: EmbeddedFiles) -> bool:
-    """Return whether the directory has a log, or awaits a cluster's. Raises ``OSError`` if that cannot be seen."""
+    """Return whether the directory has a write-ahead log, or is joining a cluster. Raises ``OSError`` if unreadable."""
     with suppress(FileNotFoundError, NotADirectoryError):
         if any(name.endswith(".wal") for name in os.listdir(os.path.join(files.member, "wal"))):
             return True

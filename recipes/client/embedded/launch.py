@@ -155,7 +155,7 @@ if sys.platform == "win32":
 
 @cache
 def reap_inherited_servers() -> None:
-    """As process 1 of a container, reap from now on the servers, which the kernel makes its children."""
+    """Start reaping exited servers. The kernel makes them children of this process if it is PID 1 in a container."""
     _start_thread(_reap_inherited)
 
 

@@ -166,7 +166,7 @@ class EmbeddedUser:
         return time.monotonic() - self._missing_since < REPLACE_SECONDS
 
     def _enter(self) -> bool:
-        """Take the users' lock. Return False if another process holds it exclusively, which takes only a moment."""
+        """Take the clients' shared lock. Return False if another process holds it exclusively, which is brief."""
         path = self._files.users_lock
         if self._lock is not None and is_at(self._lock.fileno(), path):
             return True

@@ -33,7 +33,7 @@ SLOW_SECONDS_MAX = 240.0
 doubles whenever it runs out, because a large fleet may need longer to create its watches."""
 
 STUCK_SECONDS = 2.0
-"""How long a member that delivers nothing may stay slow."""
+"""How long the client tolerates a slow member that sends no responses at all."""
 
 RECOVERED_SECONDS = 15.0
 """A member that has lost to no hedged read for this long has stopped being slow."""

@@ -123,7 +123,7 @@ class CommandStore(ConfigStore):
         return await read_layer_reports(self)
 
     async def unset(self, names: Sequence[str], *, why: str, who: str | None, check: bool) -> int:
-        """Remove some fields, like :meth:`update` in all other respects."""
+        """Remove some fields. In all other respects this works like :meth:`update`."""
         basis = await self._read_basis(None)
         related = await self._related(basis.head, None)
         editor = self._editor(related, check)
@@ -133,7 +133,7 @@ class CommandStore(ConfigStore):
         return write.version
 
     def placeholders(self, values: Mapping[Path, Json]) -> list[str]:
-        """Return the names of the secrets that new values would replace with a placeholder. It needs a snapshot."""
+        """Return the secrets that new values would overwrite with a placeholder. Read a snapshot first."""
         return [".".join(path) for at, value in values.items() for path in self._redactor.placeholders(value, at)]
 
     async def layout_warning(self) -> str:
@@ -145,7 +145,7 @@ class CommandStore(ConfigStore):
         return self._ends_rollout(document.removeprefix(BOM), staged, await self._read(None))
 
     def _layer_effects(self, head: Head, related: Related, document: str, named: Mapping[Path, Json]) -> list[str]:
-        """Also say what only the application's validators can decide. A program that edits does not log that."""
+        """Add warnings about effects that depend on the application's validators. Only ``kvctl`` shows these."""
         doubts = []
         if named and has_marks(head.schema, PARSED_MARK):
             found = describe_doubts(self._plain(document), named, head.schema, is_yaml=self._format == "yaml")

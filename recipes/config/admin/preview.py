@@ -33,7 +33,7 @@ class Refusal(NamedTuple):
 
 
 class Preview(NamedTuple):
-    """What a start would refuse, and the version of each layer that it would use. None if the start fails."""
+    """The versions that a starting process would reject, and those that it would use (None if it cannot start)."""
 
     refusals: list[Refusal]
     raws: Sequence[Raw] | None

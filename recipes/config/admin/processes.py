@@ -31,18 +31,18 @@ _BEST_TO_WORST: tuple[ReaderState, ...] = ("current", "canary", "pending", "fail
 
 
 class Process(NamedTuple):
-    """What one process reports next to each of its layers. The key that was asked for comes first."""
+    """One process's reports, by the key of each of its layers. The requested key comes first."""
 
     reports: dict[str, Report]
 
     @property
     def report(self) -> Report:
-        """The report next to the key that was asked for."""
+        """The process's report for the requested key."""
         return next(iter(self.reports.values()))
 
     @property
     def status(self) -> ReaderStatus:
-        """The worst state. If it is that of another layer, the reason names that layer."""
+        """The worst state among the process's layers. If it belongs to another layer, the reason names that layer."""
         key, worst = max(self.reports.items(), key=lambda pair: _BEST_TO_WORST.index(pair[1].status.state))
         if worst is self.report:
             return worst.status
@@ -51,7 +51,7 @@ class Process(NamedTuple):
 
 
 class LayerReports(NamedTuple):
-    """The reports next to one key, whether their processes live or not. Some may be missing if ``is_denied``."""
+    """The reports for one key, from live and dead processes. Some may be missing if ``is_denied``."""
 
     reports: list[Report]
     refusals: list[ConfigRefusal]
@@ -59,7 +59,7 @@ class LayerReports(NamedTuple):
 
 
 async def read_layer_reports(store: ConfigStore) -> LayerReports:
-    """Return the reports next to one key. It takes one request, unless a process has rejected a version."""
+    """Return the processes' reports for one key. It takes one request, unless a process has rejected a version."""
     reads = [
         Get(store._head, prefix=store._format is None, keys_only=True),
         Get(store._staged, keys_only=True),
@@ -179,7 +179,7 @@ async def live_leases(client: Client, leases: Collection[int]) -> dict[int, floa
 
 
 def _join(processes: Sequence[Process], key: str, reports: Sequence[Report]) -> None:
-    """Add to each process its report next to another layer, if it has one."""
+    """Add to each process its report for another layer, if it has one."""
     by_process = defaultdict(list)
     for report in reports:
         by_process[report.process].append(report)

@@ -133,7 +133,7 @@ async def merged_view(store: ConfigStore, *, show_secrets: bool = False) -> Merg
 
 
 def _notes_on(layers: Sequence[Json], schema: Schema) -> Iterator[str]:
-    """Yield what the processes ignore in the layers, and what only they can know."""
+    """Yield notes on the fields that the processes ignore, and on those whose effect depends on a validator."""
     undecided = []
     ignored = []
     for path, group, kind in FieldType.of(schema).groups_in(merge(layers, schema)):

@@ -138,7 +138,7 @@ def _ignored_fields(
 def _read_before(
     ignored: list[Path], plain: Json, schema: Schema, models: StoredModels
 ) -> tuple[list[Path], list[Path]]:
-    """Return the ignored fields that a deployed model reads, and those that one may read."""
+    """Split out the newly ignored fields: those that a deployed model reads, and those that it might read."""
     if not models.deployed:
         earlier = () if schema in models.stopped else models.stopped
         return [], [path for one in earlier for path in _declared_among(ignored, plain, one)]

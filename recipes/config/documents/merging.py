@@ -47,7 +47,7 @@ def without_fields(plain: Json, paths: Iterable[Path]) -> Json:
 
 
 def with_value(group: Json, path: Path, value: Json) -> dict[str, Json]:
-    """Return a copy with one field set, and with the groups around it."""
+    """Return a copy with one field set. Missing parent groups are created."""
     fields = group if isinstance(group, dict) else {}
     name, inner = path[0], path[1:]
     return {**fields, name: with_value(fields.get(name), inner, value) if inner else value}

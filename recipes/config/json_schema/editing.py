@@ -93,7 +93,7 @@ def misspelled(plain: Json, changed: Iterable[Path], schema: Schema) -> list[str
 
 
 def describe_doubts(plain: Json, named: Collection[Path], schema: Schema, *, is_yaml: bool) -> list[str]:
-    """Return what is unknown about an edited document, because a validator sees the named fields first."""
+    """Return notes on the effects of an edit that are uncertain because a validator sees the edited fields first."""
     names = [".".join(path) for path in named]
     advice = examine(plain, schema, is_yaml=is_yaml).advice
     doubts = [f"{one} ({UNDECIDED})" for one in advice if is_about(one, names)]
@@ -257,7 +257,7 @@ def path_of(name: str, plain: Json, schema: Schema, value: object = None) -> Pat
 
 
 def path_in_use(name: str, plain: Json, schema: Schema) -> Path:
-    """Like :func:`path_of`, but spelled as the value that programs read, which may have an alias or another case."""
+    """Like :func:`path_of`, but with the names under which the value is stored, such as an alias or another case."""
     return FieldType.of(schema).stored_path(plain, path_of(name, plain, schema))
 
 

@@ -41,10 +41,10 @@ ANY_CASE_MARK = "x-any-case"
 """Marks a model that reads the names of its fields in any case."""
 
 PARSED_MARK = "x-parsed"
-"""Marks a value that the application's code sees before pydantic does. At and below it, the schema only advises."""
+"""Marks a value that the application's code sees before pydantic does. Schema errors within it are only warnings."""
 
 REQUIRED_MARK = "x-required"
-"""Lists the fields without a default, if a document need not have them because a base or the environment may."""
+"""Lists the fields without a default, in place of ``required``, if a base or the environment may supply them."""
 
 STANDARD_FORMATS_MARK = "x-standard-formats"
 """Marks the schema of a model without parsers of its own, which might accept a duration such as ``5m``."""
@@ -241,11 +241,11 @@ class FieldType:
     # Resolving field names and aliases
 
     def reads(self, name: str) -> bool:
-        """Return whether the schema gives a name of this group a meaning, or does not describe the group."""
+        """Return whether the model may read this name in the group. True if the schema does not describe the group."""
         return not self._groups or any(group.rules_of(name) for group in self._groups)
 
     def attribute(self, name: str) -> Field | None:
-        """Return the field that the model's class has under this name, or else the one that has it in the schema."""
+        """Return the field with this attribute name, or else the field that has this name in the schema."""
         fields = [field for group in self._groups for field in group.fields]
         aliased = (one for one in fields if decode_paths(as_object(one.rules).get(ALIASES_MARK))[-1:] == ((name,),))
         return next(aliased, None) or next((one for one in fields if one.name == name), None)
@@ -259,7 +259,7 @@ class FieldType:
         return bool(self._groups) and all(one.is_model and not one.declares(name) for one in self._groups)
 
     def synonyms(self, *groups: Json) -> Iterator[tuple[Field, list[Path]]]:
-        """Yield each field that has several paths, here or in these groups, with those that no other field reads."""
+        """Yield each field that has several spellings, with the spellings that no other field uses."""
         fields = {field.paths: field for group in self._groups for field in group.fields}
         for paths, field in fields.items():
             if len(spellings := field.spellings_in(*groups)) > 1:
@@ -278,7 +278,7 @@ class FieldType:
                 yield from kind.field(name).groups_in(value, (*path, name))
 
     def attribute_names(self, group: dict[str, Json]) -> dict[str, str]:
-        """Map each name that the model does not accept for an aliased field to its main name, if the field is unset."""
+        """Map each attribute name that the model ignores in favour of an alias to the schema's name, if unset."""
         names = {}
         for field in (field for variant in self._groups for field in variant.fields):
             for name, *inner in decode_paths(as_object(field.rules).get(ALIASES_MARK)):
@@ -301,7 +301,7 @@ class FieldType:
             yield from ((name, path) for name in names if name in unread)
 
     def stored_path(self, plain: Json, path: Path) -> Path:
-        """Return the path from which the model reads a field, given its main names. It is the same if none is set."""
+        """Return a field's path as the document spells it, given the schema's names. Unset parts stay unchanged."""
         if not path or not isinstance(plain, dict):
             return path
         kind = self.narrowed(plain)
@@ -337,7 +337,7 @@ class FieldType:
                 yield field, path
 
     def unknown_fields(self, plain: Json, path: Path = ()) -> Iterator[tuple[Path, str]]:
-        """Yield the path of each field whose main name no variant has, and the closest name that one has, or ""."""
+        """Yield the path of each field that no variant declares, and the most similar declared name, or ""."""
         if not self.variants or len(path) > DEPTH_MAX:
             return
         if isinstance(plain, list):
@@ -368,7 +368,7 @@ class FieldType:
     # Validating values
 
     def findings(self, value: Json, path: Path = ()) -> list[Finding]:
-        """Return the rules that a value with main names breaks, in the variant that suits it best."""
+        """Return the rules that a value breaks in the best-matching variant. The value must use the schema's names."""
         if len(path) > DEPTH_MAX:
             return []
         kind = self.narrowed(value) if self.discriminators and isinstance(value, dict) else self
@@ -423,7 +423,7 @@ class FieldType:
         return bool(set(self._chosen_by(weak)) & set(self._matching_tags(strong)))
 
     def fields_for_other_variants(self, weak: dict[str, Json], strong: dict[str, Json]) -> dict[str, Json]:
-        """Return the fields of the weaker group that its own variant does not declare, so they outlast that variant."""
+        """Return the weaker group's fields that belong to other variants, and so survive a change of variant."""
         chosen = self._chosen_by(strong)
         replaced = self._chosen_by(weak) or [one for one in self._groups if one not in chosen]
         # If the stronger group's tag selects exactly one variant, keep fields that any variant declares. Otherwise keep

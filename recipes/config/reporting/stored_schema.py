@@ -98,7 +98,7 @@ def merged_schema(own: dict[str, Json], stored: dict[str, Json]) -> dict[str, Js
 def _rebuilt(
     stored: dict[str, Json], running: Sequence[dict[str, Json]], retired: Sequence[dict[str, Json]]
 ) -> dict[str, Json]:
-    """Return the schema of the running models. Fields of no known model stay: a bare recipe may use them."""
+    """Return the schema of the running models. Fields of no known model stay: a plain ``HotConfig`` may use them."""
     schema = copy.deepcopy(stored)
     in_use = {path for model in running for path in field_paths(model)}
     for path in {path for model in retired for path in field_paths(model)} - in_use:

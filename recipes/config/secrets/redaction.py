@@ -224,7 +224,7 @@ class _Secrets:
         self._pattern = "|".join(patterns)
 
     def shown(self, before: Json) -> Json:
-        """Return the document with placeholders. Those of secrets that differ from ``before`` say so."""
+        """Return the document with placeholders for secrets. Those that differ from ``before`` are marked changed."""
         old = dict(walk(before))
 
         def hide(value: Json, path: Path) -> Json:

@@ -139,7 +139,7 @@ class SchemaEditor:
         return merge([one for one in (self.inherited, stored) if one is not None], self.schema)
 
     def _default_of(self, stored: Json, group: Path) -> Json:
-        """Return what to copy into a new group. A group that a base has needs nothing, and a copy would hide it."""
+        """Return the default to copy into a new group. None if a base has the group, which a copy would override."""
         if group and has_field(self.inherited, group):
             return None
         is_below_base = bool(group) and has_field(self.inherited, group[:1])
@@ -169,7 +169,7 @@ class SchemaEditor:
                 yield f"{'.'.join(path)}: {no_such_field(meant)}"
 
     def _mistyped_numbers(self, named: Mapping[Path, Json]) -> Iterator[str]:
-        """Refuse text for a number, unless the field itself has a validator. That of a model rarely converts it."""
+        """Yield an error for text in a numeric field without its own validator. Model validators rarely convert it."""
         for path, value in named.items():
             if not isinstance(value, str) or has_type(value, {"type": "number"}):
                 continue
@@ -190,7 +190,7 @@ class SchemaEditor:
             )
 
     def _check_aliases(self, stored: Json, paths: Collection[Path]) -> None:
-        """A group that is created under its main name would hide all that is stored under an alias."""
+        """Raise if the edit would create a group under its main name, hiding what is stored under an alias."""
         for path in sorted({one[: end + 1] for one in paths for end in range(len(one))}):
             if self.check and not has_field(stored, path) and (alias := self._stored_alias(stored, path)):
                 raise ValueError(
@@ -245,7 +245,7 @@ class SchemaEditor:
         return list(dict.fromkeys(errors))
 
     def _check_emptied_groups(self, stored: Json, tree: Json, named: Collection[Path]) -> None:
-        """A group of a tree vanishes with its last key, and then the declared default applies to all its fields."""
+        """Raise if an edit deletes the last key of a tree's group, so that the group's default would apply instead."""
         if stored and not tree:
             raise ValueError("that would delete the last key of the tree: set the value that you want")
         for group in {path[:end] for path in named for end in range(1, len(path))}:

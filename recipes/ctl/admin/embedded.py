@@ -108,7 +108,7 @@ def _is_locked(path: str) -> bool:
 
 
 def _server(files: EmbeddedFiles, timeout: float) -> dict[str, str | int]:
-    """Return the server's state, and what it tells over its socket."""
+    """Return the server's state, and the details that it reports over its socket."""
     if not _is_locked(files.server_lock):
         return {"server": "stopped"}
     try:
@@ -130,7 +130,7 @@ def _server(files: EmbeddedFiles, timeout: float) -> dict[str, str | int]:
 
 
 def _peer_pid(sock: socket.socket) -> int:
-    """Return the server's process ID as seen from this container, or 0 if it has none here."""
+    """Return the server's process ID in this PID namespace, or 0 if it is not visible here."""
     if sys.platform != "linux":
         return 0
     credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)

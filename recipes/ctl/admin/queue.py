@@ -109,7 +109,7 @@ def delete(invocation: Invocation) -> None:
 
 
 def _row(name: str, state: QueueState, results: TaskResults, *, is_terminal: bool) -> Record:
-    """The table counts each job once, like the console."""
+    """Return a queue's table row. The table counts each job once, like the console."""
     described = []
     for cause in causes(name, state):
         separator = " " if cause.name == "paused" else ": "
@@ -132,7 +132,7 @@ def _row(name: str, state: QueueState, results: TaskResults, *, is_terminal: boo
 
 
 def _record(name: str, state: QueueState, results: TaskResults) -> Record:
-    """Scripts rely on the overlapping counts of ``QueueStats``."""
+    """Return a queue's record for scripts, which rely on the overlapping counts of ``QueueStats``."""
     counts = state.counts
     pause = counts.pause
     found = list(causes(name, state))

@@ -62,7 +62,7 @@ def _request(invocation: Invocation, status: Status) -> None:
     name = readable(f"{service}/{instance_id}")
 
     async def request(client: Client) -> bool:
-        """Return whether the request outlasts a restart of the instance."""
+        """Request the status, and return whether the request outlasts a restart of the instance."""
         try:
             has_complied = await set_status(client, service, instance_id, status)
         except LookupError:

@@ -54,7 +54,7 @@ async def _pools(client: Client) -> list[Record]:
 
 
 async def _pools_by_state(client: Client) -> list[Record]:
-    """Count each job once. The counts of :func:`_pools`, on which scripts rely, overlap."""
+    """Return the pools with each job counted once, unlike :func:`_pools`, whose overlapping counts scripts use."""
     records = await _pools(client)
     for record in records:
         counts = await read_counts(QueueStore(client, str(record["pool"])))

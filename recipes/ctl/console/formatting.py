@@ -14,7 +14,7 @@ from recipes.ctl.inventory.live.timeline import Span
 from recipes.ctl.inventory.summaries import handler_counts as handler_counts
 
 _UNCLEAR_SPACE = re.compile(r"(?<![^ /]) | (?![^ /])|[^\S ]|␣")
-"""Matches every space but a single, plain one between two words, and the character that stands for such a space."""
+"""Matches whitespace that would be hard to see (anything but one plain space between words), and its symbol."""
 
 
 def visible(name: str | bytes) -> str:

@@ -93,7 +93,7 @@ def _cut(kind: Kind, text: str, *, can_edit: bool = False) -> FormattedValue:
 
 
 def _kind_of(text: str, key: bytes) -> Kind:
-    """Detect a text's format. YAML and TOML are tried only for keys with their extension, as parsing is costly."""
+    """Detect a text's format. YAML and TOML are costly to parse, so they need a matching file extension."""
     ending = key.rpartition(b".")[2].lower()
     if ending in (b"yaml", b"yml") and _is(text, "yaml"):
         return "YAML"

@@ -142,7 +142,7 @@ class Catalog:
         keys[role.rest] = KnownKey(kv.create_revision, now if known is None else known.at, text, kv.mod_revision)
 
     def _mark_inboxes(self, new: Resource) -> None:
-        """An inbox remains an inbox after its pool is gone. Without a pool, ``mail@eu`` is an ordinary queue."""
+        """Mark the queues that are inboxes of a pool's workers. Without a pool, ``mail@eu`` is an ordinary queue."""
         if new.kind is RecipeKind.QUEUE and "@" in new.name:
             new.is_inbox = self.find(RecipeKind.POOL, new.namespace, new.name.partition("@")[0]) is not None
         elif new.kind is RecipeKind.POOL:

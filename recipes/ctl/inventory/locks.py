@@ -107,7 +107,7 @@ async def _scan(client: Client, span: KeyRange, keys_max: float) -> tuple[list[b
 
 
 def _may_contend(kv: kv_pb2.KeyValue) -> bool:
-    """Some servers omit the lease from keys-only responses; fall back to the key's pattern."""
+    """Return whether a key may be a lock's contender. If the server omits the lease, judge by the key's pattern."""
     return (queue_of(kv.key, kv.lease) if kv.lease else _SHAPE.search(kv.key)) is not None
 
 

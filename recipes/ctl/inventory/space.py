@@ -16,7 +16,7 @@ HISTORY_SHARE_MIN = 0.25
 """Missing compaction triggers a warning from this many revisions or this fraction of the quota."""
 
 UNKNOWN_POLICY_SHARE_MIN = 0.8
-"""The threshold if metrics are unavailable. The server may be a kvserver, which starts compacting at 70%."""
+"""The fraction of the quota at which to warn if metrics are unavailable. A kvserver starts compacting at 70%."""
 
 NEVER_COMPACTED = "The cluster's history is not being compacted"
 COMPACTION_ADVICE = (

@@ -25,7 +25,7 @@ from recipes.jobs.queue.status import find_job
 from recipes.jobs.queue.store import QueueStore
 
 DISCARDS_PER_TXN = 50
-"""Each takes two of a txn's 128 operations."""
+"""Dead letters discarded per txn. Each takes two of a txn's 128 operations."""
 
 
 async def _save_failures(store: QueueStore) -> None:

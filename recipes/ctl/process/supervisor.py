@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 SIGHUP = 1
 SIGQUIT = 3
-"""The same on all POSIX systems. Windows has neither."""
+"""These signal numbers are the same on all POSIX systems. Windows has neither signal."""
 
 TOKEN_VARIABLE = "KVCTL_FENCING_TOKEN"
 

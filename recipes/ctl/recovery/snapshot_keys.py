@@ -1,4 +1,4 @@
-"""Reads keys from a snapshot file in order to show them. It is imported late, because it needs the server's code."""
+"""Reads keys from a snapshot file, for display. It is imported late, because it needs the server's code."""
 
 from __future__ import annotations
 

@@ -86,7 +86,7 @@ class Failure(Enum):
 
     @property
     def counts(self) -> bool:
-        """Whether it counts toward ejection."""
+        """Whether this failure counts toward ejecting the instance."""
         return self.fault is Fault.INSTANCE
 
     @property

@@ -28,7 +28,7 @@ BUFFERED_BYTES_MAX = 1024 * 1024
 """A response that declares at most this length is read within the attempt, so a truncated body can be retried."""
 
 IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
-"""RFC 9110, section 9.2.2."""
+"""The idempotent HTTP methods, from RFC 9110, section 9.2.2."""
 
 FAILURE_STATUSES = frozenset({502, 503, 504})
 """The HTTP statuses that count toward ejection."""

@@ -38,12 +38,12 @@ class BackgroundWork:
         register_after_fork(self)
 
     def after_fork(self) -> None:
-        """Leave the parent's tasks to the parent."""
+        """Forget the tasks in a forked child, because they run only in the parent."""
         keep(self._running)
         self._running = {}
 
     def notify(self) -> None:
-        """Start the work if it does not run, and set its event. It never waits, and is safe on any thread."""
+        """Wake the background task, and start it first if necessary. This never waits, and is safe on any thread."""
         loop = self._runtime.connection.service_loop
         if loop is None:
             loop = background_loop() if self._database.spawn is None else running_loop()

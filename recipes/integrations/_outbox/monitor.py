@@ -117,7 +117,7 @@ class Monitor:
                 await record.close()
 
     def _is_due_after_commit(self) -> bool:
-        """Return whether the last commit is newer than the last measurement, or twice as old as it was then."""
+        """Return whether a measurement is due. The intervals double with the time since the last commit."""
         return now() - self._measured_at >= self._measured_at - self._commit_at
 
     async def _check(self) -> None:

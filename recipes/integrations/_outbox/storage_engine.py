@@ -13,7 +13,7 @@ STORAGE_ENGINE_QUERY = (
     "SELECT engine, transactions FROM information_schema.tables JOIN information_schema.engines USING (engine) "
     "WHERE table_schema = COALESCE({schema}, DATABASE()) AND table_name = {table}"
 )
-"""The fields are for the caller's style of parameters."""
+"""The query for a table's storage engine. The caller fills the format fields with its driver's placeholders."""
 
 
 class StorageEngineCheck:

@@ -17,7 +17,7 @@ PORTS_VARIABLE = "RECIPES_TEMPORARY_STORE_PORTS"
 
 _lock = threading.Lock()
 _own_ports: set[str] = set()
-"""Those that this process has listed, in case a test replaces the environment."""
+"""The ports of the temporary stores that this process has listed, in case a test replaces the environment."""
 
 
 def is_temporary(port: int) -> bool:

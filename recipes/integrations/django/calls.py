@@ -64,7 +64,7 @@ def _check_signature(task: Any, args: list[Any], kwargs: dict[str, Any], *, foll
 
 
 def as_json(task: Any, argument: int | str, value: object) -> Any:
-    """Return an argument as the task will get it. The service's own errors would name neither of them."""
+    """Return an argument as the task will get it. An error names the task and the argument, unlike the service's."""
     try:
         text = json.dumps(normalize_json(value), allow_nan=False, ensure_ascii=False)
         return json.loads(text.encode(), object_pairs_hook=_without_merged_keys)

@@ -88,7 +88,7 @@ def note_changes(session: Session, *_: object) -> None:
 
 @event.listens_for(Session, "after_commit")
 def _keep_changes_of_savepoint(session: Session) -> None:
-    """The release of a savepoint has this event too. After a rollback, its changes are forgotten with it."""
+    """Pass a released savepoint's changes to its parent. After a rollback, they are forgotten with the savepoint."""
     savepoint = session.get_nested_transaction()
     if savepoint is not None and savepoint.parent is not None and savepoint in _changed:
         _changed.setdefault(savepoint.parent, set()).update(_changed[savepoint])

@@ -34,7 +34,7 @@ _watches: WeakKeyDictionary[Session, _Watch] = WeakKeyDictionary()
 
 @event.listens_for(Session, "after_commit")
 def _note_commit(session: Session) -> None:
-    """Listen to all sessions, because the commit precedes the outbox's first sight of one."""
+    """Record a commit. This listens to all sessions, because a session may commit before the outbox first sees it."""
     # Ignore the release of a savepoint. SQLAlchemy fires this event for that too, although nothing is committed.
     if not session.in_nested_transaction():
         _unchanged_since_commit.add(session)
@@ -42,7 +42,7 @@ def _note_commit(session: Session) -> None:
 
 @event.listens_for(Session, "after_flush")
 def _note_flush(session: Session, _context: object) -> None:
-    """Listen to all sessions, because a listener of the application that publishes cannot add one for its own event."""
+    """Record a flush. This listens to all sessions, as a flush listener that publishes cannot add another listener."""
     _unchanged_since_commit.discard(session)
 
 
@@ -85,7 +85,7 @@ class _Watch:
             self._observe_close(owner)
 
     def _observe_close(self, session: AsyncSession) -> None:
-        """Look for an exception when ``close()`` is called. It runs in another task and greenlet, which see none."""
+        """Note any active exception when ``close()`` is called. The close runs in another task, which cannot see it."""
         close = session.close
 
         def observed_close() -> Awaitable[None]:

@@ -19,7 +19,7 @@ IDLE_SECONDS = 1.0
 """How long an idle connection stays open after the port has closed, because a request may be on its way."""
 
 UNWIND_SECONDS = 1.0
-"""How long cancelled handlers and closed WebSockets still get when the time is over."""
+"""How long cancelled handlers and closed WebSockets get to finish after the drain period has ended."""
 
 GOING_AWAY = 1001
 """The WebSocket close code of a server that shuts down (RFC 6455, section 7.4.1)."""

@@ -12,35 +12,35 @@ from recipes.jobs.cron.workers import Overlap
 
 
 class Record(Enum):
-    """What the job's history says about the time."""
+    """What the job's history says about a scheduled time."""
 
     NONE = auto()
     MISSED = auto()
-    """A process has recorded it as missed, although this worker may still start it."""
+    """A process has recorded the run as missed, although this worker may still start it."""
     UNCONFIRMED = auto()
-    """This process has claimed it, and then lost the response or was cancelled. No other process will retry it."""
+    """This process claimed the run, and then lost the response or was cancelled. No other process will retry it."""
     CLAIMED = auto()
-    """It was claimed or skipped."""
+    """The run was claimed or skipped."""
 
 
 class Latest(Enum):
     """Where the job's latest claimed time lies, relative to the time in question."""
 
     EARLIER = auto()
-    """It is earlier, or the job has never run."""
+    """The latest claimed time is earlier, or the job has never run."""
     SAME = auto()
     LATER = auto()
     PREMATURE = auto()
-    """It is in the future, because a process with a wrong clock has claimed it."""
+    """The latest claimed time is in the future, because a process with a wrong clock has claimed it."""
 
 
 class Action(Enum):
-    """The next step."""
+    """What a worker does next about a scheduled time."""
 
     READ_AGAIN = auto()
     """Start over, which deletes a premature claim."""
     DELETE_MISSED_RECORD = auto()
-    """Make room for a claim, and start over."""
+    """Delete the record that marks the run as missed, so that the time can be claimed, and start over."""
     LEAVE = auto()
     """Do nothing, because this time or a later one is already claimed."""
     RESUME = auto()

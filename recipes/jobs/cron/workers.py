@@ -63,22 +63,22 @@ class Worker:
 
     @property
     def is_on_duty(self) -> bool:
-        """Whether it monitors the job for failed and missed runs."""
+        """Whether this worker monitors the job for failed and missed runs."""
         return True
 
     def turn(self, time: str) -> int | None:
-        """Return how many turns it waits before it checks a scheduled time, or None if it does not check."""
+        """Return how many turns this worker waits before it checks a scheduled time, or None if it does not check."""
         return 0
 
     def stepped_in(self) -> None:
-        """Record that it claimed a time which the workers before it have left unclaimed."""
+        """Record that this worker claimed a time that the workers ahead of it had left unclaimed."""
 
     def try_reserve_slot(self, suspicion: Suspicion) -> bool:
         """Reserve a slot for the next claim, and return whether there is one."""
         return True
 
     async def wait_for_slot(self, seconds: float, closed: asyncio.Event, suspicion: Suspicion) -> bool:
-        """Wait until a slot is reserved, ``seconds`` elapse or ``closed`` is set. Return whether there is one."""
+        """Wait until a slot is reserved, ``seconds`` elapse or ``closed`` is set. Return whether a slot is reserved."""
         return True
 
     def cancel_reservation(self) -> None:

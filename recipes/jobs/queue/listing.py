@@ -19,7 +19,7 @@ from recipes.jobs.queue.status import JobState, JobStatus, StoredJob, find_job
 from recipes.jobs.queue.store import QueueStore, Tries
 
 STATES: tuple[JobState, ...] = ("running", "queued", "delayed", "dead")
-"""In the order in which they are listed."""
+"""The states of a job, in the order in which jobs are listed."""
 
 BATCH_JOBS = 100
 """Jobs read per request. Each takes one of a txn's 128 operations."""
@@ -55,7 +55,7 @@ class JobPage(NamedTuple):
 
 
 class _Batch(NamedTuple):
-    """Jobs by the keys that listed them, where the rest of the range starts, and the revision."""
+    """One read of jobs: the jobs by their keys, the key at which the next read starts, and the revision."""
 
     jobs: dict[str, StoredJob]
     rest: str
@@ -181,7 +181,7 @@ def _state_of(claim: KeyValue) -> JobState:
 
 
 async def _head_keys(store: QueueStore, count: int, revision: int) -> dict[str, str]:
-    """Return the keys of the first items by id. Most claimed items are there, even if no record says where."""
+    """Map the ids of the queue's first items to their keys. Most claimed items are among these first items."""
     reads = [
         Get(store.base + segment, prefix=True, keys_only=True, limit=count, revision=revision)
         for segment in (READY, DELAYED)

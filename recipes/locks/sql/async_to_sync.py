@@ -36,7 +36,7 @@ The wait needs a limit, because that thread may itself be blocked, waiting for t
 """
 
 _answers: WeakKeyDictionary[Executor, Future[Caller | None]] = WeakKeyDictionary()
-"""The transactions of the thread that made each ``async_to_sync`` call. They stay open until that call returns."""
+"""The transactions of the thread that made each ``async_to_sync`` call. Each stays open until that call returns."""
 
 _enclosing: ContextVar[tuple[object, ...]] = ContextVar("recipes_locks_in_transactions", default=())
 

@@ -56,19 +56,19 @@ logger = get_logger(__name__)
 _NO_ROW = frozenset({"ObjectDoesNotExist", "NoResultFound"})
 """The exceptions with which Django and SQLAlchemy report a missing row.
 
-Code that catches them, such as ``get_or_create()``, creates the row, so it does not count as recording a failure.
+Code that handles one, such as ``get_or_create()``, creates the row. That write does not count as recording a failure.
 """
 
 tick = itertools.count(1).__next__
 """Returns the time on a logical clock, which orders statements and the beginnings of blocks."""
 
 _queried_at: ContextVar[Mapping[_Holder, int] | None] = ContextVar("recipes_queried_at", default=None)
-"""When the current thread's call last sent a statement for each async holder that was not cancelled."""
+"""For each async holder that was not cancelled, the tick at which the current thread's call last sent a statement."""
 
 _pooled: dict[object, tuple[Block, ...]] = {}
 """Each request's innermost blocks on AnyIO's threads.
 
-An endpoint finds a FastAPI dependency's block here, as their contexts differ.
+An endpoint finds a FastAPI dependency's block here, because the two run in different contexts.
 """
 
 after_fork_in_child(_pooled.clear)

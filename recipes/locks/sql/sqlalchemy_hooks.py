@@ -26,13 +26,13 @@ COMMIT_AFTER_LOCK = "commit_after_lock"
 """The execution option that allows an engine's, a connection's or a statement's writes to commit after the lock."""
 
 _STATE = "_recipes_lock_state"
-"""The attribute in which a connection has its ``_Transaction``, and a session its ``_Session``.
+"""The name of the attribute that stores a ``_Transaction`` on a connection, and a ``_Session`` on a session.
 
 Only the thread that uses a connection or a session changes that state, and the state is freed together with its owner.
 """
 
 _SESSIONS = "_recipes_lock_sessions"
-"""The attribute in which a connection has weak references to its sessions. Only that of a test fixture has several."""
+"""The name of a connection's attribute with weak references to its sessions. Only test fixtures have several."""
 
 
 class _Change(NamedTuple):
@@ -144,7 +144,7 @@ class _Session:
         self._transactions.add(transaction)
 
     def _beginning_of_new_users(self, block: Block) -> int:
-        """Return when the outermost of the blocks began that have not used this session before."""
+        """Return the tick at which the outermost open block that has not yet used this session began."""
         began = 0
         for outer in block.outwards() if self._used_at else ():
             if outer.began < self._used_at:
@@ -236,7 +236,8 @@ def _listen_to_sessions() -> None:
     event.listen(orm.Session, "after_begin", _after_session_begin)
     event.listen(orm.Session, "after_transaction_create", _after_session_transaction_create)
     event.listen(orm.Session, "after_transaction_end", _after_session_transaction)
-    # A session may have begun its transaction before these listeners existed. SQLAlchemy has no public list of those.
+    # A session may have begun its transaction before these listeners existed. SQLAlchemy has no public list of
+    # sessions.
     for reference in orm.session._sessions.valuerefs():
         if (session := reference()) is not None and (transaction := session.get_transaction()) is not None:
             for connection, *_ in transaction._connections.copy().values():

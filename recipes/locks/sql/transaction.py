@@ -119,7 +119,7 @@ class Shared:
 
 @dataclass(eq=False)
 class KeptKeys(Shared):
-    """The keys of one acquisition, kept after its block. Their users are transactions and later acquisitions.
+    """The keys of one acquisition, kept after its block for as long as transactions or later acquisitions use them.
 
     Attributes:
         blocks: The later acquisitions whose blocks are using the keys now.

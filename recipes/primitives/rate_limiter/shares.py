@@ -22,7 +22,7 @@ SETTLE_SECONDS = 0.5
 """The delay before a larger share applies, in which the other processes learn of the change."""
 
 WANTED_STEPS = 6
-"""Demand is rounded up to the limit halved at most this many times. Fewer steps mean fewer writes."""
+"""Demand is rounded up to the limit, its half, its quarter and so on, in this many steps. Fewer mean fewer writes."""
 
 HEADROOM = 1.25
 """The ratio of a process's demand to its usage."""

@@ -31,7 +31,7 @@ QUOTA_SHARE = 0.1
 """The part of the server's quota that one limit may fill."""
 
 WINDOW_BYTES = 1500
-"""What each window of a period costs at worst: two keys, and those of the earlier periods that have not expired."""
+"""The worst-case bytes per window of a period: two keys, plus those of earlier periods that have not expired."""
 
 SHARED_WINDOWS = 1024
 """The number of windows for the keys that find their period full."""

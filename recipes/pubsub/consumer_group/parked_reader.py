@@ -21,7 +21,7 @@ logger = get_logger(__name__)
 
 
 class ParkedReader:
-    """Passes the next pages of parked keys to a shard's backlog, and notices if retention has deleted from them."""
+    """Passes the next pages of parked keys to a shard's backlog, and notices messages that retention has deleted."""
 
     def __init__(self, client: Client, keys: TopicKeys, losses: LossReport, backlog: Backlog, subject: str) -> None:
         self._client = client
@@ -35,7 +35,7 @@ class ParkedReader:
         self._polled: Span | None = None
 
     def poll_for_losses(self) -> None:
-        """Have the member look for gaps in the key that is furthest behind, because a stuck key reads nothing."""
+        """Poll for lost messages of the parked key that is furthest behind, since a stuck key makes no reads."""
         parked = self._backlog.parked
         oldest = min(parked, key=lambda key: parked[key].position, default=None)
         span = None if oldest is None else self._keys.key_span(oldest)
@@ -52,7 +52,7 @@ class ParkedReader:
             self._polled = None
 
     async def read(self, sizes: dict[str, int]) -> None:
-        """Read one page of each key, given its size, for as long as the backlog has room. Outages are waited out."""
+        """Read one page of the given size for each key, while the backlog has room. Wait during an outage."""
         for key, size in sizes.items():
             if not await Retry(logger, self._subject).call(partial(self._read_page, key, size)):
                 return
@@ -83,6 +83,6 @@ class ParkedReader:
             self._checked[parked] = gone
         if span == self._polled:
             self.close()
-        # The shard has not reached the later messages yet. It delivers them itself if the key has caught up by then.
+        # Drop the messages that the shard has not reached. The shard delivers those itself if the key has caught up.
         records = [record for record in records if record.mod_revision <= through]
         return self._backlog.read_page(key, to_messages(records, len(client.namespace)), through)

@@ -86,7 +86,7 @@ class _HookCall:
             return await self._manager.__aexit__(kind, error, traceback)
 
     def _second_half(self, error: BaseException | None) -> AbstractContextManager[None]:
-        """After the handler has failed, an exception says nothing about the hook, which may be translating that."""
+        """Monitor the hook's code after ``yield``, unless the handler failed: the hook may translate that error."""
         return self._hook.monitor.call() if error is None else _NO_HOOKS
 
 
@@ -176,7 +176,7 @@ class AroundHooks:
 
 @contextmanager
 def _expecting_yield(hook: _Hook) -> Iterator[None]:
-    """Name a hook that returns early. The error of contextlib does not, and the hook is not in its traceback."""
+    """Raise an error that names a hook that returns without yielding. contextlib's error does not identify it."""
     try:
         yield
     except RuntimeError as error:

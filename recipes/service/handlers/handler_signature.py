@@ -44,13 +44,13 @@ R = TypeVar("R")
 
 _PROVIDERS = {"Job": "task", "Delivery": "subscribe", "Fire": "cron", "Leadership": "leader"}
 _PROVIDERS.update(dict.fromkeys(("Held", "HeldLock", "HeldPermit"), "locked"))
-"""The decorator that provides each context type. They go by name, since async and blocking classes differ."""
+"""The decorator that provides each context type. Types are matched by name, since async and blocking classes differ."""
 
 _UNRESOLVED = (NameError, AttributeError, TypeError, SyntaxError)
-"""What evaluating an annotation raises too early, or if only a type checker understands it."""
+"""The errors from evaluating an annotation whose names are not defined yet, or that only a type checker understands."""
 
 SOURCES_MAX = 32
-"""How many parsed modules are cached. A module's declarations follow each other."""
+"""How many parsed modules are cached. Few are needed, because a module's handlers are declared consecutively."""
 
 
 class Invoke(Protocol):
@@ -376,7 +376,7 @@ def _library_name(dotted: str, namespace: dict[str, Any]) -> str | None:
 
 @lru_cache(maxsize=SOURCES_MAX)
 def _origins(source: str) -> Mapping[str, str]:
-    """Return the dotted origin of each name that a module imports. That of its own classes is their bare name."""
+    """Return the dotted origin of each name that a module imports. The module's own classes map to their bare names."""
     try:
         tree = ast.parse(source)
     except SyntaxError:

@@ -56,7 +56,7 @@ class Workload:
         return cls(names, concurrency, task_concurrency)
 
     def for_serve(self, pools: Iterable[str] | None, concurrency: int | None) -> Workload:
-        """Return what ``serve()`` runs: its own pools, and this limit unless it has its own."""
+        """Return the workload for the arguments of ``serve()``. Without ``concurrency``, this object's limit stays."""
         return Workload.of(pools, self.concurrency if concurrency is None else concurrency, self.task_concurrency)
 
     def limit_of(self, concurrency: int) -> int:
@@ -64,7 +64,7 @@ class Workload:
         return self.task_concurrency if concurrency is TASK_CONCURRENCY else concurrency
 
     def includes(self, declaration: Declaration) -> bool:
-        """Return whether the process runs a handler as part of its work. A broadcast is none: it runs everywhere."""
+        """Return whether a handler is in this process's pools. False for a broadcast handler, which runs everywhere."""
         if declaration.kind == "broadcast":
             return False
         return self.pools is None or declaration.pool in self.pools

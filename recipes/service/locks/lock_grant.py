@@ -24,7 +24,7 @@ def lock_prefix(template: str) -> str:
 
 
 def advise_for_template(error: ClientError, template: str, namespace: bytes) -> None:
-    """Replace the grant that a permission error advises. The client sees one name, so the next would fail again."""
+    """Make a permission error suggest a grant for all locks of a name template, instead of only the denied lock."""
     denial, has_advice, _ = error.message.partition(": kvctl ")
     if not has_advice:
         return

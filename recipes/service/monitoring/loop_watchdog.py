@@ -158,7 +158,7 @@ class LoopWatchdog:
 
 
 def _location(stack: _Stack) -> str:
-    """Describe the line to change: the application's outermost one since the last ``await``, or else the innermost."""
+    """Describe the blocking line: the outermost application frame since the last ``await``, or else the innermost."""
     if not stack:
         return ""
     resumed = (depth for depth, (frame, _) in enumerate(stack) if _is_resumption(frame))

@@ -161,8 +161,8 @@ class ProcessRegistry(CollectorRegistry):
     def collect(self) -> list[Metric]:
         """Return the metrics of the added collectors, of the application and of the recipes."""
         added = list(super().collect())
-        # As a part of the default registry, leave the application's metrics to it. A registry has no public way to list
-        # its collectors.
+        # Omit the application's metrics if this registry is part of the default registry, which reports them already. A
+        # registry has no public way to list its collectors.
         application = [] if self in REGISTRY._collector_to_names else list(REGISTRY.collect())
         own = [] if _has_multiprocess_collector() else _collect_own(unless_in=application)
         return [*added, *merge({os.getpid(): [*application, *own]})]
@@ -184,7 +184,7 @@ class ProcessRegistry(CollectorRegistry):
 
 
 def _has_multiprocess_collector() -> bool:
-    # Only the import shows that the application serves the files, because it may create a collector for each scrape.
+    # Check for the import, not for a collector, because the application may create a collector for each scrape.
     return multiprocess_directory() is not None and "prometheus_client.multiprocess" in sys.modules
 
 

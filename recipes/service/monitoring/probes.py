@@ -1,6 +1,6 @@
 """Serves ``/livez``, ``/readyz`` and ``/metrics`` on a port and a thread of their own.
 
-They therefore respond before the service has started, and while its event loop is blocked. The port has no
+The probes therefore respond before the service has started, and while its event loop is blocked. The port has no
 authentication, so a probe's response has only fixed words, and never the text of a problem.
 """
 

@@ -60,7 +60,7 @@ class Interception:
 
     @property
     def is_handled(self) -> bool:
-        """Whether the program has a handler of its own. Ctrl-C's from Python and ``asyncio.run`` do not count."""
+        """Whether the program has its own handler. The SIGINT handlers of Python and ``asyncio.run`` do not count."""
         # For signals other than SIGINT, any callable handler counts, because a program may install Python's Ctrl-C
         # handler for SIGTERM.
         if self.number != signal.SIGINT:
@@ -172,7 +172,7 @@ class _WakeupFilter:
         self._timer = loop.call_later(REINSTALL_SECONDS, self._reinstall, context=Context())
 
     def _reinstall(self) -> None:
-        """Take the descriptor again. uvloop resets it whenever it resumes, as under granian after the lifespan."""
+        """Set the wakeup descriptor again. uvloop resets it at each resume, as under granian after the lifespan."""
         if self._interception.is_installed and not self.is_installed():
             self._target = signal.set_wakeup_fd(self._writer.fileno())
         self._timer = self._loop.call_later(REINSTALL_SECONDS, self._reinstall, context=Context())

@@ -133,7 +133,7 @@ class SpaceManager:
         return Usage(live if self._compacts or self.is_removing else total, total)
 
     def fits_log(self, size: int) -> bool:
-        """Return whether the log has room for a write. On an exhausted disk, what is left is kept for small ones."""
+        """Return whether the log has room for a write. On an exhausted disk, only small writes are accepted."""
         if self.is_disk_full:
             return False
         return size <= limits.RESERVE_SMALL_BYTES or not self.budgets.is_disk_exhausted

@@ -87,7 +87,7 @@ async def make_plan(service: BaseService[Any], target: str, old_name: str) -> Pl
 
 
 async def _read_renamed(plan: Plan, client: Client, old_name: str) -> Deployed:
-    """Return the handlers of the old name. A mistake in it must not pass for a rename that leaves nothing behind."""
+    """Return the handlers deployed under the old name. Raise if there are none, which suggests a mistyped name."""
     deployed = await if_permitted(read_deployed(plan, client, old_name), None)
     if deployed is None:
         raise bad_args(f"this user may not read service {old_name!r}: use --renamed-from as root")

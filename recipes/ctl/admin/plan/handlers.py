@@ -54,7 +54,7 @@ Deployed: TypeAlias = Mapping[HandlerId, Sequence[Described]]
 
 
 async def read_deployed(plan: Plan, client: Client, service: str) -> Deployed:
-    """Return what the running workers declare, or if there are none, the last release that was new."""
+    """Return the handlers that the running workers declare, or if none is running, those of the newest release."""
     lists = list(await client.range(handler_lists_prefix(service), prefix=True, sort_by="mod"))
     in_use = []
     for item in lists:

@@ -30,7 +30,7 @@ NEWEST_MESSAGES = 100
 
 
 FIELDS_MAX = 500
-"""Bounds the work, because a mapping may have other keys in each message."""
+"""The maximum number of fields to test. A limit is needed because a mapping may have other keys in each message."""
 
 NAME_CHARS_MAX = 80
 
@@ -113,7 +113,7 @@ async def _check_fields(
 async def _accepted_before(
     client: Client, keys: TopicKeys, subscription: Subscription, newest: Sequence[KeyValue]
 ) -> list[KeyValue]:
-    """Leave out the messages that wait for the group, that it has dead-lettered, or that are older than it."""
+    """Return the messages that the group has handled: not waiting, dead-lettered or older than the group."""
     layout = await read_created_group(client, keys, subscription.group)
     if layout is None:
         return [] if subscription.options.replay else list(newest)
@@ -160,7 +160,7 @@ class _IgnoredFields:
         return {".".join(path)[:NAME_CHARS_MAX] for path in outermost}
 
     def add(self, message: Message) -> None:
-        """Try the fields of a message. Raises if it is not JSON, or if the model rejects it."""
+        """Test which fields of a message the model ignores. Raises if it is not JSON, or if the model rejects it."""
         parser = self._parser_for(message)
         if parser is None:
             return

@@ -59,7 +59,7 @@ async def check_stranded(
 
 
 async def _named_after(client: Client, service: str) -> list[HandlerId]:
-    """Search the keys that the user may read. ``grant-service`` revokes nothing, so they cover earlier releases."""
+    """Return the tasks and groups named after the service, among the keys that the user may read, even old ones."""
 
     async def tasks(root: str, span: KeyRange) -> list[HandlerId]:
         return [HandlerId("task", name) for name in await task_names(client, root, service, *relative(client, span))]

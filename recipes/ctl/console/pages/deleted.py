@@ -69,7 +69,7 @@ async def _readable(ctx: RequestContext) -> tuple[list[KeyRange], int]:
 async def _plan_of(ctx: RequestContext, loss: Loss, spans: Sequence[KeyRange], as_of: int = 0) -> list[RestoreStep]:
     """Plan the restore of each readable range separately.
 
-    A single plan would read all keys between its first and its last key, including keys that the user may not read.
+    A single plan would read all keys between the first and the last one, including keys that the user may not read.
     """
     parts = [replace(loss, deleted=[item for item in loss.deleted if is_in(item.key, span)]) for span in spans]
     return [step for part in parts for step in await plan_for_loss(ctx.kv, part, as_of=as_of)]

@@ -49,7 +49,7 @@ class StuckKey:
     Attributes:
         first: Its oldest unprocessed message. The payload is empty unless the caller reads it.
         waiting: The number of its unprocessed messages.
-        is_parked: Whether its shard passes over them.
+        is_parked: Whether the shard skips this key's messages, so that other keys can proceed.
         tries: The failed attempts of the message that holds it up.
         due: The Unix time of the next attempt, or None.
         error: The last error, if the shard's record has it.

@@ -59,7 +59,7 @@ async def running_jobs(client: Client, limit: int) -> list[ListedJob]:
 
 
 async def read_values(jobs: Sequence[ListedJob], bytes_max: float = PREVIEW_BYTES_MAX) -> list[bytes | None]:
-    """Return the values of listed jobs, and None for those beyond the limit. The first shows how large they are."""
+    """Return the values of listed jobs, or None beyond ``bytes_max``. The first is read alone, to learn its size."""
     values: list[bytes | None] = []
     largest = 0
     while len(values) < len(jobs) and largest < bytes_max:

@@ -18,20 +18,20 @@ BUSY_SECONDS = 10.0
 """How long a job must have waited before busy slots count as the cause."""
 
 STALLED_SECONDS = 60.0
-"""How long busy slots must have started no job before that is an alert. A backlog that moves is none."""
+"""An alert is raised if all slots are busy and no job has started for this long. A moving backlog raises none."""
 
 FAILED_ATTEMPTS_MIN = 3
-"""Fewer failures do not make a queue failing while a job runs, which may well succeed."""
+"""While a job runs, a queue counts as failing only after this many failed attempts, since the job may succeed."""
 
 
 class Observation(NamedTuple):
     """What is known about a queue.
 
     Attributes:
-        backlog: What was read from its keys.
-        at: The Unix time up to which that is known to hold.
-        has_consumer: Whether a consumer was seen apart from that, for example between two jobs.
-        has_recovered: Whether a job has succeeded since its recent failures began.
+        backlog: The counts and ages that were read from the queue's keys.
+        at: The Unix time until which ``backlog`` is known to be current.
+        has_consumer: Whether a consumer was seen although the keys show none, for example between two jobs.
+        has_recovered: Whether a job has succeeded since the queue's recent failures began.
     """
 
     backlog: Backlog

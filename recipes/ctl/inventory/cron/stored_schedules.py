@@ -23,7 +23,7 @@ from recipes.jobs.schedules.record import ScheduleRecord
 from recipes.jobs.schedules.store import ScheduleStore
 
 SCHEDULES_PER_READ = 40
-"""The outcome of each takes three of a txn's 128 operations."""
+"""Schedules read per txn. Reading the outcome of each takes three of a txn's 128 operations."""
 
 
 class ScheduleView(NamedTuple):
@@ -114,7 +114,7 @@ def _decode(value: bytes) -> ScheduleRecord | None:
 
 
 async def _outcomes(client: Client, task: str, job_ids: Sequence[str]) -> dict[str, tuple[str, RunError | None]]:
-    """A scheduled call has headers, and so an attempt record for as long as it is in the queue."""
+    """Return the outcomes of scheduled calls. Each has headers, and so an attempt record while it is queued."""
     # This store is used only to build the queue's keys, so its retry settings do not matter.
     queue = QueueStore(client, task, max_tries=1, retry_delay=0, keep=None)
     reads = []

@@ -55,7 +55,7 @@ REREAD_SECONDS = 0.5
 
 RECOUNT_FACTOR = 10
 RECOUNT_SECONDS_MAX = 60.0
-"""Recounting takes at most a tenth of the time, unless the counts would get older than a minute."""
+"""The longest delay before a backlog is recounted. Below it, recounting takes at most a tenth of the time."""
 
 COUNTS_CONCURRENT_MAX = 8
 
@@ -97,7 +97,7 @@ class LiveCatalog(WatchSink):
         self._with_reports: tuple[str, ...] = ()
         """Configurations that have rejection reports. Reports outlive their version if a direct put replaces it."""
         self._in_use: tuple[str, ...] = ()
-        """Configurations whose deletion is noted."""
+        """The configurations that have readers and a history, so that their deletion must be reported."""
         self._changed: set[str] = set()
         self._error: ClientError | None = None
         self._wake = asyncio.Event()

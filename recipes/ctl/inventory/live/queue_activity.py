@@ -1,7 +1,7 @@
 """Collects the observations from which :mod:`recipes.ctl.inventory.backlogs.queue_state` decides the states of queues.
 
-They come from the store or from a catalog. No key shows that a consumer is between two jobs, or that a job has
-succeeded; only watch events do. A catalog has already seen those events. When reading from the store, this module
+The observations come from the store or from a catalog. No key shows that a consumer is between two jobs, or that a job
+has succeeded; only watch events do. A catalog has already seen those events. When reading from the store, this module
 watches briefly for them, but only for a queue that would otherwise be reported as a problem.
 """
 
@@ -23,7 +23,7 @@ from recipes.ctl.inventory.roster import Roster
 from recipes.ctl.inventory.workers import read_roster, roster_in
 
 BETWEEN_ITEMS_SECONDS = 5.0
-"""How long after its last key a catalog counts a consumer as gone."""
+"""A catalog counts a consumer as gone this long after the consumer's last key has disappeared."""
 
 
 async def read_states(client: Client, names: Sequence[str]) -> dict[str, QueueState]:

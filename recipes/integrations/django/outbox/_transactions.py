@@ -51,7 +51,7 @@ class TransactionCheck:
             )
 
     def _warn_of_savepoint(self) -> None:
-        """Without autocommit, ``atomic()`` is only a savepoint, before which SQLite's driver sends no BEGIN."""
+        """Warn once that on SQLite without autocommit, the end of ``atomic()`` can commit before the caller does."""
         if not self._has_warned_of_savepoint:
             self._has_warned_of_savepoint = True
             logger.warning(

@@ -21,7 +21,7 @@ from recipes.jobs.queue.job import Job
 logger = get_logger(__name__)
 
 LINGER_SECONDS = 0.1
-"""While prefetched jobs are waiting, acknowledgements wait this long after a request for the next claim."""
+"""While prefetched jobs are waiting, acknowledgements wait up to this long to be sent with the next claim request."""
 
 ACK_WAIT_SECONDS = 0.5
 """How long an acknowledgement waits for a request before it is sent separately."""
@@ -86,7 +86,7 @@ class AckBatcher:
         self._wake_unless_lingering()
 
     def count(self, job: Job, counting: Callable[[], Txn]) -> None:
-        """Count the attempt of a job that has started with the next request."""
+        """Add the write that counts a started job's attempt to the next request."""
         self.counts[job] = counting
         self._wake_unless_lingering()
 
@@ -97,7 +97,7 @@ class AckBatcher:
             self._on_change()
 
     async def load(self, most: int) -> None:
-        """Build the next request from up to ``most`` acknowledgements and as many counts."""
+        """Build the next request from up to ``most`` acknowledgements and up to ``most`` attempt counts."""
         self._loaded, self.finished = self.finished[:most], self.finished[most:]
         self._finished_at = now()
         self.request = request = TxnRequest()

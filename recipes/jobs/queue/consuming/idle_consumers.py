@@ -61,7 +61,7 @@ class Place(Contender):
         super().__init__(session.client, name, session, owner, self.rule)
 
     def _follow(self, revision: int, *, is_waiting: bool = False) -> None:
-        """Save the watch of this entry: its deletion matters only once its predecessor has left, and is read then."""
+        """Do not watch this entry. Its deletion matters only once its predecessor has left, and is detected then."""
 
 
 class IdleConsumers:

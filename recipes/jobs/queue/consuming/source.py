@@ -34,7 +34,7 @@ from recipes.jobs.queue.scan import QueueScan
 logger = get_logger(__name__)
 
 RETURN_SECONDS = 0.1
-"""Workers that claim full batches mostly cause contention, so those that were crowded out return one per interval."""
+"""Workers that were crowded out and claim full batches rejoin at one per this interval, to limit contention."""
 
 
 class _Refusal(NamedTuple):
@@ -103,7 +103,7 @@ class Source:
         return max(1, min(self.claimer.jobs_max, self._runner.lane.wanted()))
 
     def hide(self, attempt: JobAttempt) -> None:
-        """Claim a job again only when crash isolation admits it."""
+        """Exclude a job from this worker's claims until crash isolation allows it to run."""
         job = attempt.item
         # Warn only for the first job, because one crash can affect many jobs.
         if not self._refused:

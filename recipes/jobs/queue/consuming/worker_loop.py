@@ -40,7 +40,7 @@ from recipes.jobs.queue.job import Job, QueueItem
 logger = get_logger(__name__)
 
 MOVING_FACTOR = 4
-"""While items keep starting, they may wait this many times as long: on an overloaded machine a release adds load."""
+"""While prefetched items keep starting, their time limit is this many times longer. Releasing them would add load."""
 
 CHECKS = 4
 """How often the items are checked within their time limit."""
@@ -231,7 +231,7 @@ class WorkerLoop:
         self._lane.backlog = max([one.claimer.candidates.backlog for one in self._sources])
 
     def _withdraw(self, error: Exception | None = None) -> None:
-        """Start no prefetched job: the queue is paused, or whoever deleted one claim may have deleted theirs too."""
+        """Withdraw all prefetched jobs: the queue is paused, or a claim was deleted and others may be gone too."""
         self._error = self._error or error
         self._on_withdrawn(self._lane.withdraw()[0])
 
@@ -283,7 +283,7 @@ class PrefetchWatchdog:
         self._timer: asyncio.TimerHandle | None = None
 
     def expect(self, claim: ClaimTxn) -> None:
-        """Watch a claim in flight, and then its items. While the loop runs, only the response is late."""
+        """Monitor a claim in flight, and then its items. While the event loop runs, a late response is not a stall."""
         if self._hold_seconds and self._lane.claim is claim:
             self._loop_ran_at = now()
             hub = self._client._core.keepalives(own_thread=True)

@@ -38,13 +38,13 @@ from recipes.jobs.queue.keys import READY, RECEIPTS
 from recipes.jobs.queue.store import QueueStore
 
 GROUP_ITEMS_MAX = 50
-"""An item takes up to two of a txn's 128 operations."""
+"""Maximum items per txn. An item takes up to two of the txn's 128 operations."""
 
 SHARED_BYTES_MAX = 8 * 1024
 """The largest put that joins a group. A full group of them stays far below the default request limit."""
 
 RECENT_SECONDS = 2.0
-"""How long the last revision is used; recovery needs the history since then. Also the backoff after a failed check."""
+"""How long a revision is reused, since recovery needs the history from then on. Also the backoff after a conflict."""
 
 _MOD = Compare.MOD
 _LESS = Compare.LESS

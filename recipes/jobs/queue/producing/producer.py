@@ -284,7 +284,7 @@ class Enqueue:
         return replace(self._first, revision=revision)
 
     def _compose(self, origin: Origin, values: Sequence[bytes]) -> list[Operation]:
-        """Return the writes, and set what describes the attempt. No I/O."""
+        """Return the writes of an attempt, and store the attempt's id and marker keys on this object. No I/O."""
         store = self._store
         name = origin.new_id() if self._id is None else self._id
         ids = [name] if len(values) == 1 else [f"{plain_text(name)}-{place:02d}" for place in range(len(values))]

@@ -1,4 +1,4 @@
-"""How a member passes messages to its handler: one by one, in a series, or in batches.
+"""How a member passes messages to a handler: singly, in a series, or in batches. Start with ``delivery.py``.
 
 Start with ``delivery.py``.
 """

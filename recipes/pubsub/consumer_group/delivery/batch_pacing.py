@@ -21,21 +21,21 @@ from typing import NamedTuple
 from recipes.pubsub.consumer_group.shard_state.batch_room import PROBE_SIZE
 
 SPARE_FAILURES = 4
-"""Failed batches in a row without a backoff, besides those that it takes to find one bad message."""
+"""How many batches may fail in a row without a backoff, in addition to the splits needed to find one bad message."""
 
 BACKOFF_SECONDS_MIN = 0.125
 BACKOFF_SECONDS_MAX = 4.0
 """The range of the backoff. A ``retry_delay`` below one second shortens it in proportion."""
 
 QUICK_SHARE = 0.4
-"""If a full batch's messages take less than this share of the time that its fixed cost leaves, twice as many fit."""
+"""The batch size may double if a full batch uses less than this fraction of the timeout, not counting fixed costs."""
 
 SLOW_BATCHES_MAX = 30
 """After this many slower batches, the size grows by a quarter, to measure the fixed cost again."""
 
 
 class _Sample(NamedTuple):
-    """The share of the timeout that batches of one size take."""
+    """The fraction of the timeout that batches of one size take."""
 
     size: int
     share: float
@@ -66,7 +66,7 @@ class BatchPacing:
     # The methods below record the outcomes of calls.
 
     def succeeded(self, count: int, timeout_share: float) -> None:
-        """Record that a call with ``count`` messages has succeeded, in this share of its timeout."""
+        """Record that a call with ``count`` messages has succeeded, and the fraction of the timeout that it took."""
         self.resume_at = -math.inf
         self._failures = 0
         self._backoff = BACKOFF_SECONDS_MIN

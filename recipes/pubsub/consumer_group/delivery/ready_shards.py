@@ -1,4 +1,4 @@
-"""The shards of a member that may have messages, and the ways in which their messages become attempts."""
+"""Tracks which of a member's shards may have messages, and creates the attempts that handle those messages."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class ReadyShards:
         return None
 
     def take_attempt(self, runner: Runner[Any], choose: Choose) -> Attempt[Any] | None:
-        """Like :meth:`take`, but return an attempt, which has a series if the member and the shard allow it."""
+        """Like :meth:`take`, but return an attempt. If possible, the attempt handles a series of messages."""
         while self._shards:
             shard = self._shards.popleft()
             if runner.lane.concurrency == 1 and shard.may_lend and runner.allows_followers:
@@ -74,7 +74,7 @@ class ReadyShards:
         return None
 
     def take_batch(self, size: int) -> Batch | None:
-        """Return what the next shard has, and fill the batch from the following ones."""
+        """Return a batch of the next shard's waiting messages, filled up from the following shards."""
         room = BatchRoom(size)
         while self._shards:
             first = self._shards.popleft()

@@ -30,14 +30,14 @@ from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.subscriber import Message
 
 SERIES_SECONDS = 0.02
-"""When a series is cut at the latest, so that its messages are committed and the other shards get their turn."""
+"""The maximum duration of a series, so that its messages are committed and the other shards get their turn."""
 
 Choose: TypeAlias = Callable[[Delivery], tuple[Handler[Any], Any]]
 """Returns a delivery's handler, and the handler's argument. It is called on any thread."""
 
 
 def begin_series(runner: Runner[Any], choose: Choose, shard: Shard) -> DeliveryAttempt[Any]:
-    """Return an attempt at the next messages of a shard that may lend them."""
+    """Return an attempt that handles a shard's next messages one after another. ``shard.may_lend`` must be true."""
     messages = shard.lend()
     delivery = Delivery(shard, messages[0], 0)
     handler, item = choose(delivery)
@@ -81,7 +81,7 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         self._shard.partition.lost.add_callback(self.cut)
 
     def cut(self) -> None:
-        """Stay with the current message, and return the others to the shard. Idempotent."""
+        """End the series after the current message, and return the remaining messages to the shard. Idempotent."""
         with self._lock:
             if self._is_cut:
                 return
@@ -136,7 +136,7 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         return isinstance(handler.function, OnThread) == self._is_plain and _suits_series(handler, item)
 
     def _start_timeout(self, seconds: float) -> None:
-        """Leave that to :meth:`cut`. No timeout expires before it, so one timer serves all messages until then."""
+        """Start no timer for this message. No timeout can expire before :meth:`cut`, which starts the timer."""
 
     def became_long(self, seconds: float, allowed_seconds: float) -> None:
         # End the series at the current message, because the stored record of a long call names only one message.

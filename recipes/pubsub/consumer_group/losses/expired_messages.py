@@ -59,7 +59,7 @@ async def fold_expired(client: Client, keys: TopicKeys, *, group: str = "") -> N
 async def fold(
     client: Client, state: RetentionState, floor_lease: int | None = None, timeout: float | timedelta | None = None
 ) -> None:
-    """Raise the floor over the expired buckets, remove their keys, and charge the groups that missed their messages."""
+    """Raise the floor past the expired buckets, delete their keys, and add to each group's count of lost messages."""
     keys = state.keys
     if not state.expired:
         return
@@ -122,7 +122,7 @@ class _Expired:
     compacted: list[KeyValue] = field(default_factory=list)
 
     def unhandled(self, shards: Sequence[ShardProgress], *, after: int) -> int:
-        """Return how many of those after an offset a group has not handled."""
+        """Return how many of the expired messages after an offset a group has not handled."""
         listed = [item for item in self.listed.values() if item.mod_revision > after]
         exact = len(unhandled_among(self.state.keys, shards, listed))
         return exact + self._estimate(shards, max(after, self.state.floor_offset))
@@ -165,7 +165,7 @@ async def _read_expired(client: Client, state: RetentionState, after: int) -> _E
 
 
 async def _list_bucket(client: Client, state: RetentionState, bucket: KeyValue, after: int) -> dict[bytes, KeyValue]:
-    """Return the messages after an offset that expired with a bucket. Those that a trim deleted are counted already."""
+    """Return the messages after an offset that expired with a bucket. Trimmed messages are already counted."""
     revision = max(bucket.mod_revision, state.floor_revision)
     # If the bucket had already expired at the last trim, its messages no longer existed at that revision. Read them at
     # the revision of the bucket's last publish instead.

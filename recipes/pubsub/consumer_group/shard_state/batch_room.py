@@ -12,7 +12,7 @@ BATCH_BYTES_MAX = 8 * 1024 * 1024
 """Payload bytes at which a batch takes no further message."""
 
 PROBE_SIZE = 2
-"""The smallest batch whose failure uses no attempt."""
+"""The size of a test batch: the smallest batch that can fail without counting an attempt for its messages."""
 
 
 class BatchRoom:

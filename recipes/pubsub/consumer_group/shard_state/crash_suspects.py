@@ -26,11 +26,11 @@ from recipes.pubsub.consumer_group.shard_state.attempt_counts import AttemptCoun
 from recipes.pubsub.subscriber import Message
 
 Admit: TypeAlias = Callable[[Message, Suspicion], bool]
-"""Returns whether the call that begins with a suspect may start. If so, it is delivered after the next commit."""
+"""Returns whether a call that begins with a crash suspect may start. If so, the call starts after the next commit."""
 
 
 class _CountedCall(NamedTuple):
-    """A call that is counted in advance. Its first message holds the consent for all."""
+    """A call whose attempt is stored before it starts. Admitting its first message admits all of its messages."""
 
     first_id: str
     size: int
@@ -38,7 +38,7 @@ class _CountedCall(NamedTuple):
 
     @property
     def half(self) -> int:
-        """The largest batch for its messages if it crashes."""
+        """The maximum batch size for this call's messages if the call crashes the process."""
         return (self.size + 1) // 2
 
 
@@ -79,7 +79,7 @@ class CrashSuspects:
         self._ahead -= len(revision)
 
     def mark(self, message: Message, *, is_revived: bool) -> None:
-        """Store the next attempt of a message in advance."""
+        """Mark a message as a crash suspect, whose next attempt is stored before it starts."""
         self.marked[message.id] = not is_revived or message.id in self._named_in_record
         if self._may_guess and not is_revived:
             self._may_guess = False
@@ -89,7 +89,7 @@ class CrashSuspects:
                 self._attempts.count(message.id)
 
     def forget_deleted(self, unread_keys: tuple[str, ...] = ()) -> None:
-        """Drop the inherited batch sizes of the messages that were not found, except those of some keys."""
+        """Drop the inherited batch size limits of the messages that were not found, except for ``unread_keys``."""
         self._split = {
             one: size for one, size in self._split.items() if one in self.marked or one.startswith(unread_keys)
         }
@@ -108,7 +108,7 @@ class CrashSuspects:
     # The methods below start the calls that handle suspects.
 
     def next_admitted(self, admit: Admit) -> Message | None:
-        """Remove and return the first waiting message if it gets the consent. Pass its call to :meth:`isolate`."""
+        """Remove and return the first waiting message if ``admit`` accepts it. Pass its call to :meth:`isolate`."""
         first = self.waiting[0]
         return self.waiting.popleft() if admit(first, self.suspicion(first)) else None
 
@@ -118,7 +118,7 @@ class CrashSuspects:
         self.waiting.clear()
 
     def may_join(self, first: Message, message: Message) -> bool:
-        """Return whether the consent for a batch's first message also covers another one."""
+        """Return whether a message may join a batch that was admitted for the suspect ``first``."""
         return self.marked.get(message.id) == self.marked[first.id]
 
     def size_limit(self, message: Message, size: int) -> int:
@@ -126,7 +126,7 @@ class CrashSuspects:
         return min(size, self._split.get(message.id, size))
 
     def isolate(self, messages: list[Message], *, is_batch: bool = False, is_probe: bool = False) -> None:
-        """Count a call in the next record."""
+        """Set aside the messages of a call, so that the next commit counts the attempt before the call starts."""
         self.isolated = messages
         self.has_probe = is_probe
         call = _CountedCall(messages[0].id, len(messages), is_batch)
@@ -134,7 +134,7 @@ class CrashSuspects:
 
     @property
     def may_start(self) -> bool:
-        """Whether the isolated call is stored."""
+        """Whether the isolated call's attempt is committed, so that the call may start."""
         return all(self._stored.get(message.id) == self._counted[message.id] for message in self.isolated)
 
     def start(self) -> list[Message]:
@@ -145,7 +145,7 @@ class CrashSuspects:
         return call
 
     def keep_split(self, messages: list[Message]) -> None:
-        """Keep a batch halved in the record after it has timed out, because its thread may still crash the process."""
+        """Keep the halved size limit of a timed-out batch in the record: its thread may still crash the process."""
         for message in messages:
             if (call := self._counted.get(message.id)) is not None and call.is_batch:
                 self._split[message.id] = call.half

@@ -46,7 +46,7 @@ class DeliveryWindow:
 
     @property
     def suits_series(self) -> bool:
-        """Whether it has room, and has grown because the handler is quick."""
+        """Whether the window has room, and has grown because the handler is fast."""
         return self.size > self.size_min and self.room > 0
 
     @property
