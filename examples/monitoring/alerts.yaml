@@ -7,7 +7,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer."
+          summary: "{{ $labels.instance }} is not responding."
 
       - alert: KvserverMajorityLost
         # Spares do not count. A cluster without a join token does not say how many voters it has.
@@ -20,28 +20,28 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Only {{ $value }} voters of {{ $labels.job }} answer: too few to write."
+          summary: "{{ $labels.job }} has lost its quorum. Voters responding: {{ $value }}."
 
       - alert: KvserverNoLeader
         expr: etcd_server_has_leader{job=~"kvserver.*"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader."
+          summary: "{{ $labels.instance }} has no leader."
 
       - alert: KvserverMemberStale
         expr: kvserver_member_stale{job=~"kvserver.*"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot keep up with its leader, and turns clients away."
+          summary: "{{ $labels.instance }} cannot keep up with its leader, and rejects clients."
 
       - alert: KvserverElectionsOften
         expr: max by (job) (increase(etcd_server_leader_changes_seen_total{job=~"kvserver.*"}[15m])) > 3
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} elected {{ $value | humanize }} leaders in a quarter of an hour."
+          summary: "{{ $labels.job }} elected {{ $value | humanize }} leaders in 15 minutes."
 
       - alert: KvserverDiskSlow
         expr: >-
@@ -49,7 +49,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One write to the disk of {{ $labels.instance }} in a hundred takes {{ $value | humanizeDuration }}."
+          summary: "The p99 fsync latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}."
 
       - alert: KvserverNetworkSlow
         expr: >-
@@ -57,7 +57,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} waits {{ $value | humanizeDuration }} for member {{ $labels.To }}."
+          summary: "The p99 round-trip time from {{ $labels.instance }} to member {{ $labels.To }} is {{ $value | humanizeDuration }}."
 
       - alert: KvserverMemberBehind
         expr: >-
@@ -87,7 +87,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes soon: {{ $value | humanizePercentage }} of its space is used."
+          summary: "{{ $labels.instance }} will soon reject writes: {{ $value | humanizePercentage }} of its space is used."
 
       - alert: KvserverSpaceShrinksFast
         expr: >-
@@ -98,7 +98,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is full within four hours if it goes on like this."
+          summary: "{{ $labels.instance }} will be full within four hours at the current rate."
 
       # Per member: the cluster goes on without a member whose disk is full, so the rules above may stay silent.
       - alert: KvserverDiskLow
@@ -143,35 +143,35 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} lets everybody wait for {{ $value | humanizeDuration }} now and then."
+          summary: "The p99 event loop stall of {{ $labels.instance }} is {{ $value | humanizeDuration }}."
 
       - alert: KvserverWatchersBehind
         expr: etcd_debugging_mvcc_slow_watcher_total{job=~"kvserver.*"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} watchers of {{ $labels.instance }} do not take what they are sent."
+          summary: "{{ $value }} watchers of {{ $labels.instance }} are falling behind."
 
       - alert: KvserverDescriptorsLow
         expr: os_fd_used{job=~"kvserver.*"} / os_fd_limit{job=~"kvserver.*"} > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has opened {{ $value | humanizePercentage }} of the files and connections it may."
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptor limit."
 
       - alert: KvserverHealingWaits
         expr: max by (job) (kvserver_cluster_waiting{job=~"kvserver.*"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} lacks a voter and has not healed itself."
+          summary: "{{ $labels.job }} has an unfinished membership change."
 
       - alert: KvserverBackupOld
         expr: time() - max by (job) (kvserver_backup_last_success_timestamp_seconds{job=~"kvserver.*"}) > 86400
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} has had no good backup for a day."
+          summary: "{{ $labels.job }} has had no successful backup for a day."
 
       - alert: KvserverCertificateEndsSoon
         expr: floor(kvserver_certificate_days_left{job=~"kvserver.*"}) < 30
@@ -194,7 +194,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not tell how the recipes are doing."
+          summary: "The exporter {{ $labels.instance }} is down or cannot read the store."
 
       - alert: RecipesQueueWaits
         expr: recipes_queue_oldest_waiting_seconds{job=~"recipes.*"} > 900
@@ -240,14 +240,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "An item of {{ $labels.prefix }}{{ $labels.name }} has been in work for {{ $value | humanizeDuration }}."
+          summary: "An item of {{ $labels.prefix }}{{ $labels.name }} has been running for {{ $value | humanizeDuration }}."
 
       - alert: RecipesItemsFailed
         expr: recipes_queue_items{job=~"recipes.*", state="failed"} > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.prefix }}{{ $labels.name }} gave up {{ $value }} of its items."
+          summary: "{{ $labels.prefix }}{{ $labels.name }} has dead-lettered {{ $value }} of its items."
 
       - alert: RecipesProblem
         expr: recipes_service_problems{job=~"recipes.*"} > 0
@@ -296,14 +296,14 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.group }} gave up {{ $value }} of the messages in {{ $labels.prefix }}{{ $labels.name }}."
+          summary: "{{ $labels.group }} has dead-lettered {{ $value }} of the messages in {{ $labels.prefix }}{{ $labels.name }}."
 
       - alert: RecipesServiceDown
         expr: recipes_service_instances{job=~"recipes.*", state="up"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No instance of {{ $labels.prefix }}{{ $labels.name }} takes calls."
+          summary: "No instance of {{ $labels.prefix }}{{ $labels.name }} is up."
 
       # An election looks like a lock, and leaders stay: let this pattern name your locks.
       - alert: RecipesLockHeldLong
@@ -343,4 +343,4 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.name }} is refused by {{ $value }} of its instances."
+          summary: "{{ $labels.name }} is rejected by {{ $value }} of its instances."

@@ -31,7 +31,7 @@ tests:
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver, instance: a}
-            exp_annotations: {summary: "a cannot keep up with its leader, and turns clients away."}
+            exp_annotations: {summary: "a cannot keep up with its leader, and rejects clients."}
 
   - name: one of three is down, then two
     interval: 1m
@@ -45,18 +45,18 @@ tests:
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver, instance: c}
-            exp_annotations: {summary: c does not answer.}
+            exp_annotations: {summary: c is not responding.}
       - {alertname: KvserverMajorityLost, eval_time: 10m, exp_alerts: []}
       - alertname: KvserverMajorityLost
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: critical, job: kvserver}
-            exp_annotations: {summary: "Only 1 voters of kvserver answer: too few to write."}
+            exp_annotations: {summary: "kvserver has lost its quorum. Voters responding: 1."}
       - alertname: KvserverNoLeader
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: critical, job: kvserver, instance: a}
-            exp_annotations: {summary: a knows no leader.}
+            exp_annotations: {summary: a has no leader.}
 
   - name: of three voters and two spares, a voter and both spares are down; then two voters; then all
     interval: 1m
@@ -76,12 +76,12 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: critical, job: kvserver}
-            exp_annotations: {summary: "Only 1 voters of kvserver answer: too few to write."}
+            exp_annotations: {summary: "kvserver has lost its quorum. Voters responding: 1."}
       - alertname: KvserverMajorityLost
         eval_time: 50m
         exp_alerts:
           - exp_labels: {severity: critical, job: kvserver}
-            exp_annotations: {summary: "Only 0 voters of kvserver answer: too few to write."}
+            exp_annotations: {summary: "kvserver has lost its quorum. Voters responding: 0."}
 
   - name: an election every three minutes, a slow disk, a slow network, a busy loop
     interval: 1m
@@ -100,22 +100,22 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver}
-            exp_annotations: {summary: kvserver elected 5 leaders in a quarter of an hour.}
+            exp_annotations: {summary: kvserver elected 5 leaders in 15 minutes.}
       - alertname: KvserverDiskSlow
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver, instance: a}
-            exp_annotations: {summary: One write to the disk of a in a hundred takes 486.4ms.}
+            exp_annotations: {summary: The p99 fsync latency of a is 486.4ms.}
       - alertname: KvserverNetworkSlow
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver, instance: a, To: b2}
-            exp_annotations: {summary: a waits 198ms for member b2.}
+            exp_annotations: {summary: The p99 round-trip time from a to member b2 is 198ms.}
       - alertname: KvserverBusy
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver, instance: a}
-            exp_annotations: {summary: a lets everybody wait for 235ms now and then.}
+            exp_annotations: {summary: The p99 event loop stall of a is 235ms.}
 
   - name: a store that fills up, and is full
     interval: 1m
@@ -128,7 +128,7 @@ tests:
         eval_time: 3h
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver, instance: a}
-            exp_annotations: {summary: a is full within four hours if it goes on like this.}
+            exp_annotations: {summary: a will be full within four hours at the current rate.}
       - alertname: KvserverSpaceLow
         eval_time: 270m
         exp_alerts:
@@ -138,7 +138,7 @@ tests:
         eval_time: 5h
         exp_alerts:
           - exp_labels: {severity: critical, job: kvserver, instance: a}
-            exp_annotations: {summary: "a refuses writes soon: 100% of its space is used."}
+            exp_annotations: {summary: "a will soon reject writes: 100% of its space is used."}
 
   - name: history that is compacted in time is no shortage of space
     interval: 1m
@@ -220,12 +220,12 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver, instance: a}
-            exp_annotations: {summary: 3 watchers of a do not take what they are sent.}
+            exp_annotations: {summary: 3 watchers of a are falling behind.}
       - alertname: KvserverDescriptorsLow
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver, instance: a}
-            exp_annotations: {summary: a has opened 97.66% of the files and connections it may.}
+            exp_annotations: {summary: a uses 97.66% of its file descriptor limit.}
 
   - name: backups stop  # 23 and 22 hours before the start, which saves evaluating all rules for a day
     interval: 1m
@@ -238,7 +238,7 @@ tests:
         eval_time: 3h
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver}
-            exp_annotations: {summary: kvserver has had no good backup for a day.}
+            exp_annotations: {summary: kvserver has had no successful backup for a day.}
 
   - name: a spare replaces one voter, and none is left for the next
     interval: 1m
@@ -250,7 +250,7 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver}
-            exp_annotations: {summary: kvserver lacks a voter and has not healed itself.}
+            exp_annotations: {summary: kvserver has an unfinished membership change.}
 
   - name: nobody renews a certificate
     interval: 1m
@@ -283,9 +283,9 @@ tests:
         eval_time: 28m
         exp_alerts:
           - exp_labels: {severity: warning, job: recipes, instance: "a"}
-            exp_annotations: {summary: "a does not tell how the recipes are doing."}
+            exp_annotations: {summary: "The exporter a is down or cannot read the store."}
           - exp_labels: {severity: warning, job: recipes, instance: "b"}
-            exp_annotations: {summary: "b does not tell how the recipes are doing."}
+            exp_annotations: {summary: "The exporter b is down or cannot read the store."}
       - {alertname: RecipesExporterDown, eval_time: 31m}
 
   - name: RecipesQueueWaits comes and goes
@@ -369,7 +369,7 @@ tests:
         eval_time: 28m
         exp_alerts:
           - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "mail"}
-            exp_annotations: {summary: "An item of shop/mail has been in work for 2h 0m 0s."}
+            exp_annotations: {summary: "An item of shop/mail has been running for 2h 0m 0s."}
       - {alertname: RecipesItemStuck, eval_time: 31m}
 
   - name: RecipesItemsFailed comes and goes
@@ -383,7 +383,7 @@ tests:
         eval_time: 28m
         exp_alerts:
           - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "mail", state: "failed"}
-            exp_annotations: {summary: "shop/mail gave up 2 of its items."}
+            exp_annotations: {summary: "shop/mail has dead-lettered 2 of its items."}
       - {alertname: RecipesItemsFailed, eval_time: 31m}
 
   - name: RecipesProblem comes and goes
@@ -474,7 +474,7 @@ tests:
         eval_time: 28m
         exp_alerts:
           - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "orders", group: "billing"}
-            exp_annotations: {summary: "billing gave up 2 of the messages in shop/orders."}
+            exp_annotations: {summary: "billing has dead-lettered 2 of the messages in shop/orders."}
       - {alertname: RecipesMessagesFailed, eval_time: 31m}
 
   - name: RecipesServiceDown comes and goes
@@ -488,7 +488,7 @@ tests:
         eval_time: 28m
         exp_alerts:
           - exp_labels: {severity: critical, job: recipes, prefix: "shop/", name: "mail", state: "up"}
-            exp_annotations: {summary: "No instance of shop/mail takes calls."}
+            exp_annotations: {summary: "No instance of shop/mail is up."}
       - {alertname: RecipesServiceDown, eval_time: 31m}
 
   - name: RecipesLockHeldLong comes and goes
@@ -558,5 +558,5 @@ tests:
         eval_time: 28m
         exp_alerts:
           - exp_labels: {severity: warning, job: recipes, name: "config/app"}
-            exp_annotations: {summary: "config/app is refused by 3 of its instances."}
+            exp_annotations: {summary: "config/app is rejected by 3 of its instances."}
       - {alertname: RecipesConfigRefused, eval_time: 31m}
