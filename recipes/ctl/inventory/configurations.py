@@ -6,7 +6,6 @@ A configuration can have any key, so it is recognized by its auxiliary keys, suc
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -16,10 +15,9 @@ from recipes.client.key_ranges import to_text
 from recipes.client.txn import Get
 from recipes.config.admin.config_form import recorded_form
 from recipes.ctl.inventory.reading.access import read_permitted
+from recipes.ctl.inventory.reading.batching import read_together
 from recipes.ctl.inventory.reading.key_classifier import RecipeKind, role_of
 from recipes.ctl.inventory.reading.scanning import KeyRange, KeyScan, shared_bulk_prefix
-
-READS_CONCURRENT_MAX = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,14 +62,10 @@ def below(namespace: str, names: Sequence[str]) -> list[str]:
 async def locate(client: Client, keys: Sequence[str]) -> list[Configuration]:
     """Return whether each configuration is a document or a tree. If that is not recorded, infer it from its keys."""
 
-    async def read(key: str) -> Configuration:
+    async def read(client: Client, key: str) -> Configuration:
         if (form := await recorded_form(client, key)) is not None:
             return Configuration(key, form.is_tree)
         found = await client.txn(then=[Get(key, count_only=True), Get(f"{key}/", prefix=True, count_only=True)])
         return Configuration(key, not found.range(0).count and found.range(1).count > 0)
 
-    located: list[Configuration] = []
-    for start in range(0, len(keys), READS_CONCURRENT_MAX):
-        some = keys[start : start + READS_CONCURRENT_MAX]
-        located += await asyncio.gather(*(if_permitted(read(key), Configuration(key)) for key in some))
-    return located
+    return await read_together(client, keys, lambda view, key: if_permitted(read(view, key), Configuration(key)))

@@ -14,18 +14,20 @@ from typing import NamedTuple
 from kvserver.errors import Code
 from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
-from recipes.client.key_ranges import to_bytes, to_text
+from recipes.client.key_ranges import to_text
 from recipes.client.retry import is_transient
 from recipes.ctl.inventory.alerts.alert_list import list_alerts
 from recipes.ctl.inventory.alerts.cluster_alerts import NOT_CHECKED, Alert
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.alerts.monitor import Monitor
+from recipes.ctl.inventory.backlogs.backlog import written_by
 from recipes.ctl.inventory.backlogs.queues import is_being_claimed
-from recipes.ctl.inventory.backlogs.topics import write_times
+from recipes.ctl.inventory.backlogs.topics import publish_times
 from recipes.ctl.inventory.catalog import Catalog, Resource
 from recipes.ctl.inventory.live.live_catalog import LiveCatalog
 from recipes.ctl.inventory.live.queue_activity import states_in
 from recipes.ctl.inventory.problems import read_problems
+from recipes.ctl.inventory.reading.batching import BatchingClient, read_together
 from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.errors import ClientError
 from recipes.pubsub.keys import TopicKeys
@@ -81,27 +83,29 @@ async def _load(root: Client, live: LiveCatalog) -> None:
     try:
         await live.load()
         await _date_messages(root, live.catalog)
-        await _find_consumers(root, live.catalog)
+        await _find_consumers(BatchingClient(root), live.catalog)
     except ClientError as error:
         live.problem = error.message
 
 
 async def _date_messages(root: Client, catalog: Catalog) -> None:
-    for topic in catalog.all(RecipeKind.TOPIC):
+    topics = catalog.all(RecipeKind.TOPIC)
+    recorded = await written_by(root, sorted({revision for topic in topics for revision in topic.backlog.revisions}))
+
+    async def date(root: Client, topic: Resource) -> None:
         waiting = [shard for shards in topic.backlog.shards.values() for shard in shards]
-        topic.backlog.written |= await write_times(_client_of(root, topic), TopicKeys(topic.name), waiting)
+        client = root.namespaced(topic.namespace)
+        topic.backlog.written |= await publish_times(client, TopicKeys(topic.name), waiting)
+
+    await read_together(root, [one for one in topics if recorded.keys().isdisjoint(one.backlog.revisions)], date)
 
 
 async def _find_consumers(root: Client, catalog: Catalog) -> None:
     async def find(queue: Resource) -> None:
-        if await if_permitted(is_being_claimed(_client_of(root, queue), queue.name), False):
+        if await if_permitted(is_being_claimed(root.namespaced(queue.namespace), queue.name), False):
             # Setting the time to infinity makes the consumer count as recently seen, however long the remaining reads
             # take.
             queue.consumer_seen_at = math.inf
 
     states = states_in(catalog, time.time())
     await asyncio.gather(*(find(queue) for queue, state in states.items() if state.no_worker is not None))
-
-
-def _client_of(root: Client, resource: Resource) -> Client:
-    return root.namespaced(to_bytes(resource.namespace)) if resource.namespace else root

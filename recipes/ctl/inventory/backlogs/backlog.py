@@ -13,6 +13,7 @@ from kvserver.proto.times_pb2 import LocateRequest
 from recipes._runtime.denied_requests import if_permitted
 from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
+from recipes.client.txn import Get
 from recipes.client.types import KeyValue
 from recipes.ctl.inventory.backlogs.consumer_lag import Lag, Shard, ShardRecord, add_revived, read_lags
 from recipes.ctl.inventory.backlogs.group_state import ShardBacklog, dated_revisions, shard_backlogs
@@ -28,7 +29,7 @@ from recipes.ctl.inventory.backlogs.queues import Claim
 from recipes.ctl.inventory.reading.names import names_below
 from recipes.errors import ClientError
 from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, LAST_FAILURES, READY, id_in, is_parked, segment_end
-from recipes.jobs.queue.status import QueueCounts, read_counts
+from recipes.jobs.queue.status import QueueCounts, count_reads, counts_in
 from recipes.jobs.queue.store import QueueStore, time_ms_in
 from recipes.jobs.work.keys import results_prefix
 from recipes.pubsub.consumer_group.losses.expired_messages import uncounted_losses
@@ -143,10 +144,11 @@ async def queue_backlog(client: Client, name: str) -> Backlog:
     store = QueueStore(client, name)
     base = store.base
     began_ms = int(time.time() * 1000)
-    items = await read_counts(store, began_ms)
+    found = await client.txn(then=[*count_reads(store, began_ms), Get(base + CLAIMS, prefix=True, sort_by="create")])
+    claims = found.range(-1)
+    items = counts_in(found, claims)
     backlog = Backlog(not (items.queued or items.delayed or items.running or items.dead), items)
     backlog.kept = await count_retained(client, base + DEAD, items.dead)
-    claims = await client.range(base + CLAIMS, prefix=True, sort_by="create") if items.running or items.parked else ()
     if held := [claim for claim in claims if not is_parked(claim)]:
         backlog.claims = Claim.of(held[0]), Claim.of(held[-1])
     dead = await recent_dead_letters(store, items.dead, began_ms / 1000)

@@ -163,7 +163,7 @@ async def add_revived(client: Client, keys: TopicKeys, lags: Mapping[Shard, Lag]
 async def _messages(client: Client, keys: TopicKeys, after: int) -> AsyncIterator[Sequence[kv_pb2.KeyValue]]:
     """Yield at least the messages after an offset, in key order."""
     first, end = (client.namespace + key for key in keys.span())
-    page = await client.rpc.kv.range(
+    page = await client._range(
         rpc_pb2.RangeRequest(key=first, range_end=end, min_mod_revision=after + 1, limit=PAGE_KEYS, keys_only=True)
     )
     yield page.kvs

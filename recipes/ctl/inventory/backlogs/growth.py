@@ -15,6 +15,7 @@ from recipes.ctl.inventory.backlogs.backlog import Retained, count_retained, wri
 from recipes.ctl.inventory.backlogs.consumer_lag import Lag
 from recipes.ctl.inventory.backlogs.task_results import read_task_results
 from recipes.ctl.inventory.backlogs.topics import has_members, read_progress
+from recipes.ctl.inventory.reading.batching import read_together
 from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.inventory.reading.names import names_below
 from recipes.jobs.queue.keys import DEAD, QUEUES, queue_base, task_results_prefix
@@ -94,18 +95,17 @@ async def read_growth(client: Client, kind: RecipeKind, name: str | None = None)
     if kind not in roots:
         return []
     namespace = to_text(client.namespace)
-    found: list[Growth] = []
     names = await names_below(client, roots[kind]) if name is None else [name]
-    if kind is RecipeKind.QUEUE:
-        found += await _of_task_results(client, namespace, names)
-    for one in names:
+    found = await _of_task_results(client, namespace, names) if kind is RecipeKind.QUEUE else []
+
+    async def read(client: Client, one: str) -> list[Growth]:
         if kind is RecipeKind.TOPIC:
-            found += await _of_topic(client, namespace, one)
-            continue
-        if kind is RecipeKind.POOL:
-            found += of_results(namespace, one, await count_retained(client, results_prefix(one)))
-        found += of_dead_items(namespace, one, await count_retained(client, queue_base(one) + DEAD))
-    return found
+            return await _of_topic(client, namespace, one)
+        results = await count_retained(client, results_prefix(one)) if kind is RecipeKind.POOL else Retained()
+        dead = await count_retained(client, queue_base(one) + DEAD)
+        return [*of_results(namespace, one, results), *of_dead_items(namespace, one, dead)]
+
+    return found + [growth for of_one in await read_together(client, names, read) for growth in of_one]
 
 
 async def _of_task_results(client: Client, namespace: str, queues: list[str]) -> list[Growth]:

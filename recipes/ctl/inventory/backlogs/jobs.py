@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 
 from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
 from recipes.client.txn import Get
-from recipes.ctl.inventory.backlogs.queues import QUEUES_CONCURRENT_MAX, queue_names, read_queues
+from recipes.ctl.inventory.backlogs.queues import queue_names, read_queues
+from recipes.ctl.inventory.reading.batching import read_together
 from recipes.jobs.queue.cancel import CancelResult
 from recipes.jobs.queue.listing import ListedJob, read_page
 from recipes.jobs.queue.status import find_job
@@ -38,13 +38,8 @@ async def read_job(client: Client, queue: str, job_id: str) -> ListedJob | None:
 
 async def locate_job(client: Client, job_id: str) -> list[ListedJob]:
     """Return the jobs with an id in all queues. Several queues may have the same custom id."""
-    slots = asyncio.Semaphore(QUEUES_CONCURRENT_MAX)
-
-    async def read(queue: str) -> ListedJob | None:
-        async with slots:
-            return await if_permitted(read_job(client, queue, job_id), None)
-
-    found = await asyncio.gather(*map(read, await queue_names(client, inboxes=True)))
+    queues = await queue_names(client, inboxes=True)
+    found = await read_together(client, queues, lambda view, name: if_permitted(read_job(view, name, job_id), None))
     return [job for job in found if job is not None]
 
 

@@ -30,9 +30,6 @@ from recipes.jobs.work.keys import POOLS, RESULTS, inboxes_range
 CLAIMS_MAX = 100
 """The maximum number of claims to read."""
 
-QUEUES_CONCURRENT_MAX = 32
-"""How many queues a listing reads concurrently."""
-
 WATCH_SECONDS = 0.5
 """How long a listing waits for a sign of life before it reports that a queue has no worker, or is failing."""
 

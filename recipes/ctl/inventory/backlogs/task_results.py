@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
-from recipes.ctl.inventory.backlogs.queues import QUEUES_CONCURRENT_MAX
+from recipes.ctl.inventory.reading.batching import read_together
 from recipes.jobs.queue.keys import task_results_prefix
 
 SAMPLE_KEYS = 32
@@ -24,14 +23,12 @@ class TaskResults(NamedTuple):
 
 async def read_task_results(client: Client, queues: Sequence[str]) -> dict[str, TaskResults]:
     """Return the results of each queue, as far as the user may read them."""
-    slots = asyncio.Semaphore(QUEUES_CONCURRENT_MAX)
 
-    async def read(queue: str) -> TaskResults:
-        async with slots:
-            sample = await if_permitted(client.range(task_results_prefix(queue), prefix=True, limit=SAMPLE_KEYS), None)
+    async def read(client: Client, queue: str) -> TaskResults:
+        sample = await if_permitted(client.range(task_results_prefix(queue), prefix=True, limit=SAMPLE_KEYS), None)
         if not sample:
             return TaskResults()
         sample_bytes = sum(len(item.raw_key) + len(item.value) for item in sample)
         return TaskResults(sample.count, sample_bytes * sample.count // len(sample))
 
-    return dict(zip(queues, await asyncio.gather(*map(read, queues)), strict=True))
+    return dict(zip(queues, await read_together(client, queues, read), strict=True))

@@ -29,6 +29,7 @@ from recipes.ctl.inventory.backlogs.group_state import (
     shard_backlogs,
 )
 from recipes.ctl.inventory.reading.access import scan_permitted
+from recipes.ctl.inventory.reading.batching import read_together
 from recipes.ctl.inventory.reading.names import names_below
 from recipes.errors import RecipeError
 from recipes.jobs.queue.pause import Pause
@@ -127,9 +128,9 @@ class Group:
         return sum(shard.dead for shard in self.shards)
 
 
-async def topics(client: Client) -> list[TopicState]:
-    """Return all topics."""
-    return [await read_topic(client, TopicKeys(name), groups) for name, groups in await topic_names(client)]
+async def topics(client: Client, groups: dict[str, set[str]]) -> list[TopicState]:
+    """Return the states of topics, given the names of each topic's consumer groups."""
+    return await read_together(client, list(groups), lambda view, name: read_topic(view, TopicKeys(name), groups[name]))
 
 
 async def topic_names(client: Client) -> list[tuple[str, set[str]]]:
@@ -137,7 +138,8 @@ async def topic_names(client: Client) -> list[tuple[str, set[str]]]:
     names = set(await names_below(client, TOPICS))
     names.update(await if_permitted(names_below(client, FLOORS), []))
     consumed = await if_permitted(names_below(client, CONSUMER_GROUPS), [])
-    groups = {name: set(await names_below(client, TopicKeys(name).groups)) for name in consumed}
+    found = await read_together(client, consumed, lambda view, name: names_below(view, TopicKeys(name).groups))
+    groups = dict(zip(consumed, map(set, found), strict=True))
     return [(name, groups.get(name, set())) for name in sorted(names.union(consumed))]
 
 
@@ -196,7 +198,7 @@ async def read_groups(client: Client, keys: TopicKeys) -> list[Group]:
     lost = await lost_by_group(client, keys, backlogs)
     groups = []
     for name, waiting in backlogs.items():
-        written = await write_times(client, keys, waiting)
+        written = await written_by(client, dated_revisions(waiting)) or await publish_times(client, keys, waiting)
         pause = Pause.decode(await client.get(keys.pause(name)))
         state = group_state(
             waiting,
@@ -233,15 +235,13 @@ async def _is_resharding(client: Client, keys: TopicKeys, group: str) -> bool:
         return False
 
 
-async def write_times(client: Client, keys: TopicKeys, waiting: Sequence[ShardBacklog]) -> dict[int, float]:
-    """Return upper bounds of the times that a group's state depends on.
+async def publish_times(client: Client, keys: TopicKeys, waiting: Sequence[ShardBacklog]) -> dict[int, float]:
+    """Return upper bounds of the times that a group's state depends on, for servers that record no times.
 
-    etcd records no times, so there the first message at or after a revision dates it, by its publisher's clock.
+    The first message at or after a revision dates that revision, by its publisher's clock.
     """
-    revisions = dated_revisions(waiting)
-    if written := await written_by(client, revisions):
-        return written
-    for revision in revisions:
+    written = {}
+    for revision in dated_revisions(waiting):
         found = await client.range(
             keys.messages, prefix=True, min_mod_revision=revision, sort_by="mod", limit=1, keys_only=True
         )

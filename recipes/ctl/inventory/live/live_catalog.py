@@ -41,6 +41,7 @@ from recipes.ctl.inventory.live.statistics import shards_of
 from recipes.ctl.inventory.live.timeline import Timeline
 from recipes.ctl.inventory.locks import GETS_MAX
 from recipes.ctl.inventory.reading.access import read_permitted
+from recipes.ctl.inventory.reading.batching import CONCURRENT_MAX, read_together
 from recipes.ctl.inventory.reading.key_classifier import BULK_PARTS, KeyRole, RecipeKind, role_of
 from recipes.ctl.inventory.reading.scanning import KeyRange, KeyScan, shared_bulk_prefix
 from recipes.errors import ClientError, CompactedError, ConfigInvalidError
@@ -56,8 +57,6 @@ REREAD_SECONDS = 0.5
 RECOUNT_FACTOR = 10
 RECOUNT_SECONDS_MAX = 60.0
 """Recounting takes at most a tenth of the time, unless the counts would get older than a minute."""
-
-COUNTS_CONCURRENT_MAX = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,16 +209,17 @@ class LiveCatalog(WatchSink):
         return min((0.0 if one.is_stale else one.backlog.valid_until - now for one in soon), default=FORGET_SECONDS)
 
     async def _count(self, resources: Sequence[Resource]) -> None:
-        for start in range(0, len(resources), COUNTS_CONCURRENT_MAX):
-            some = resources[start : start + COUNTS_CONCURRENT_MAX]
-            counting = (self._count_one(one, len(resources)) for one in some)
-            for error in await asyncio.gather(*counting, return_exceptions=True):
-                if error is not None:
-                    raise error
+        for start in range(0, len(resources), CONCURRENT_MAX):
+            some = resources[start : start + CONCURRENT_MAX]
+            backlogs = await read_together(self._client, some, lambda root, one: self._count_one(root, one, resources))
+            written = await self._written(sorted({one for backlog in backlogs for one in backlog.revisions}))
+            for resource, backlog in zip(some, backlogs, strict=True):
+                backlog.written = {revision: written[revision] for revision in backlog.revisions}
+                self.catalog.counted(resource, backlog, time.time())
 
-    async def _count_one(self, resource: Resource, others: int) -> None:
+    async def _count_one(self, root: Client, resource: Resource, stale: Sequence[Resource]) -> Backlog:
         began = time.monotonic()
-        client = self._client_of(resource)
+        client = root.namespaced(resource.namespace)
         if resource.kind is RecipeKind.TOPIC:
             read = topic_backlog(client, resource.name, shards_of(self.catalog, resource))
         elif resource.kind is RecipeKind.SCHEDULES:
@@ -232,19 +232,16 @@ class LiveCatalog(WatchSink):
         # Clear the flag before the read, so that a change during the read sets it again.
         resource.is_stale = False
         backlog = await if_permitted(read, Backlog())
-        backlog.written = await self._written(backlog.revisions)
         took = time.monotonic() - began
-        resource.recount_at = time.monotonic() + min(RECOUNT_SECONDS_MAX, took * others * RECOUNT_FACTOR)
-        self.catalog.counted(resource, backlog, time.time())
+        resource.recount_at = time.monotonic() + min(RECOUNT_SECONDS_MAX, took * len(stale) * RECOUNT_FACTOR)
+        return backlog
 
     async def _read_history(self, queue: Resource) -> None:
         """Find out whether a job has succeeded between a queue's recent failures and the start of the watch."""
         since = queue.backlog.retries.since
-        if since and await if_permitted(has_succeeded(self._client_of(queue), queue.name, since), False):
+        client = self._client.namespaced(queue.namespace)
+        if since and await if_permitted(has_succeeded(client, queue.name, since), False):
             queue.succeeded_revision = max(queue.succeeded_revision, since + 1)
-
-    def _client_of(self, resource: Resource) -> Client:
-        return self._client.namespaced(to_bytes(resource.namespace)) if resource.namespace else self._client
 
     async def _written(self, revisions: Sequence[int]) -> dict[int, float]:
         """Return when revisions were written: as observed here, or for earlier ones as the servers report."""
@@ -274,14 +271,9 @@ class LiveCatalog(WatchSink):
                 self.refused[key] = found
             else:
                 self.refused.pop(key, None)
-        self.deleted = (self.deleted - changed) | await self._find_deleted(sorted(changed.intersection(self._in_use)))
-
-    async def _find_deleted(self, keys: Sequence[str]) -> set[str]:
-        deleted: set[str] = set()
-        for start in range(0, len(keys), COUNTS_CONCURRENT_MAX):
-            some = keys[start : start + COUNTS_CONCURRENT_MAX]
-            deleted.update(compress(some, await asyncio.gather(*(is_deleted(self._client, key) for key in some))))
-        return deleted
+        in_use = sorted(changed.intersection(self._in_use))
+        deleted = compress(in_use, await read_together(self._client, in_use, is_deleted))
+        self.deleted = (self.deleted - changed).union(deleted)
 
     # The methods below implement WatchSink.
 

@@ -14,10 +14,11 @@ from collections.abc import Sequence
 
 from recipes._runtime.denied_requests import if_permitted
 from recipes.client.client import Client
-from recipes.ctl.inventory.backlogs.backlog import Backlog, queue_backlog, written_by
+from recipes.ctl.inventory.backlogs.backlog import queue_backlog, written_by
 from recipes.ctl.inventory.backlogs.queue_state import Observation, QueueState, queue_states
-from recipes.ctl.inventory.backlogs.queues import QUEUES_CONCURRENT_MAX, has_succeeded, is_being_claimed
+from recipes.ctl.inventory.backlogs.queues import has_succeeded, is_being_claimed
 from recipes.ctl.inventory.catalog import Catalog, Resource
+from recipes.ctl.inventory.reading.batching import BatchingClient, read_together
 from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.inventory.roster import Roster
 from recipes.ctl.inventory.workers import read_roster, roster_in
@@ -28,34 +29,24 @@ BETWEEN_ITEMS_SECONDS = 5.0
 
 async def read_states(client: Client, names: Sequence[str]) -> dict[str, QueueState]:
     """Return the states of these queues, except those of which the user may read only a part."""
-    backlogs = await _read_backlogs(client, names)
+    found = await read_together(client, names, lambda view, name: if_permitted(queue_backlog(view, name), None))
+    backlogs = {name: backlog for name, backlog in zip(names, found, strict=True) if backlog is not None}
+    written = await written_by(client, sorted({one for backlog in backlogs.values() for one in backlog.revisions}))
+    for backlog in backlogs.values():
+        backlog.written = written
     has_queued = any(backlog.items.queued for backlog in backlogs.values())
     roster = await if_permitted(read_roster(client), Roster()) if has_queued else Roster()
     now = time.time()
     states = queue_states({name: Observation(backlog, now) for name, backlog in backlogs.items()}, roster)
+    batching = BatchingClient(client)
 
     async def observe(name: str) -> Observation:
         state = states[name]
-        has_consumer = state.no_worker is not None and await is_being_claimed(client, name)
+        has_consumer = state.no_worker is not None and await is_being_claimed(batching, name)
         has_recovered = state.is_failing and await has_succeeded(client, name, state.retries.since)
         return Observation(backlogs[name], now, has_consumer, has_recovered)
 
     return queue_states(dict(zip(states, await asyncio.gather(*map(observe, states)), strict=True)), roster)
-
-
-async def _read_backlogs(client: Client, names: Sequence[str]) -> dict[str, Backlog]:
-    slots = asyncio.Semaphore(QUEUES_CONCURRENT_MAX)
-
-    async def read(name: str) -> Backlog | None:
-        async with slots:
-            return await if_permitted(queue_backlog(client, name), None)
-
-    found = zip(names, await asyncio.gather(*map(read, names)), strict=True)
-    backlogs = {name: backlog for name, backlog in found if backlog is not None}
-    written = await written_by(client, sorted({one for backlog in backlogs.values() for one in backlog.revisions}))
-    for backlog in backlogs.values():
-        backlog.written = written
-    return backlogs
 
 
 def states_in(catalog: Catalog, now: float) -> dict[Resource, QueueState]:
