@@ -12,13 +12,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.bench.growth import channel_layer, discovery, locks, pubsub, settings, users
+from tests.bench.growth import channel_layer, discovery, locks, pubsub, settings, tools, users
 from tests.bench.growth.row import FACTOR, Row
 from tests.bench.growth.trial import Trial
 from tests.campaigns.engine_model import seams
 from tests.campaigns.summary import print_summary
 
-TABLES = (discovery, locks, pubsub, settings, channel_layer, users)
+TABLES = (discovery, locks, pubsub, settings, channel_layer, users, tools)
 
 WARM_UP_SIZE = 4
 
