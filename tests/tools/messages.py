@@ -54,6 +54,8 @@ FIXED_WORDS_MIN = 2
 """A text with fewer words only wraps another message."""
 SHOWN_WORDS_MIN = 3
 """The index shows a message up to the end of the first clause by which it has so many fixed words."""
+FAMILIES = ("…: corrupt: ", "…: truncated: ", "…: expected ")
+"""The index shows the messages that begin with one of these as one line. They differ only in internal detail."""
 
 
 def text_of(node: ast.expr) -> str:
@@ -174,6 +176,9 @@ def mismatched() -> dict[str, list[str]]:
 
 def beginning(text: str) -> str:
     """Return the part of a message that identifies it. The rest is detail or advice, which its reader already has."""
+    for family in FAMILIES:
+        if text.startswith(family):
+            return family + PLACEHOLDER
     for end in re.finditer(r"[:;.,] | \(", text):
         if _fixed_words(text[: end.start()].removeprefix("etcdserver: mvcc")) >= SHOWN_WORDS_MIN:
             return text[: end.start()]
