@@ -10,8 +10,9 @@ import pydantic
 import pytest
 import pytest_asyncio
 
-from recipes import Client, Partitioner, Service, Topic
+from recipes import Client, Service, Topic
 from recipes.client.transport.channel import Channel
+from recipes.pubsub.consumer_group.subscription_options import SubscriptionOptions
 
 pytestmark = pytest.mark.asyncio
 
@@ -74,7 +75,7 @@ async def network(kv: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
     monkeypatch.setattr("recipes.service.runtime.START_SECONDS", 30)
     # Disable the delay before a rebalance, because its timer would make the number of round trips vary.
-    monkeypatch.setitem(Partitioner.__init__.__kwdefaults__, "settle", 0)
+    monkeypatch.setitem(SubscriptionOptions.__init__.__kwdefaults__, "settle", 0)
     with monkeypatch.context() as patches:
         network = LockStepNetwork(patches)
         running = asyncio.create_task(network.run())
@@ -122,5 +123,5 @@ async def test_round_trips_until_a_service_leads_handles_a_message_and_has_stopp
             network.reset()
         return counts | {"stop": network.round_trips}
 
-    assert await run_service() == {"leading": 2, "first message": 11, "stop": 3}
+    assert await run_service() == {"leading": 2, "first message": 10, "stop": 3}
     assert await run_service() == {"leading": 2, "first message": 8, "stop": 3}
