@@ -1,9 +1,9 @@
 """Lets a new job reuse the id of a dead letter, by renaming the dead letter to ``<id>~<digest of its payload>``.
 
 A new job with the same id and payload as a renamed dead letter counts as a retry of that letter. The renamed letter is
-deleted when the new job takes over the id from a dead letter, or when the new job is itself dead-lettered. So an id has
-at most one dead letter for each payload. Otherwise a program that keeps enqueuing a failing job would pile up copies,
-and retrying them would run that job many times.
+deleted when the new job takes over the id from a second, newer dead letter, or when the new job is itself
+dead-lettered. So an id has at most one dead letter for each payload. Otherwise a program that keeps enqueuing a failing
+job would pile up copies, and retrying them would run that job many times.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ async def test_failures_of_the_urgent_connection_and_of_a_move_are_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(outgoing, "take_socket", Mock())
-    monkeypatch.setattr(outgoing, "Link", Mock())
+    monkeypatch.setattr(outgoing, "_Link", Mock())
     dial = AsyncMock(side_effect=[Mock(), RuntimeError("urgent"), RuntimeError("move")])
     others = {name: Mock() for name in ("clock", "rng", "on_removed", "on_gone", "on_duplicate", "on_connected")}
     with closing(outgoing.Outgoing(1, ("http://old.test:1",), dial=dial, **others)) as peer:
