@@ -49,7 +49,7 @@ def revoke(invocation: Invocation) -> None:
         )
     except CallError as error:
         raise CommandError(EXIT_ERROR, f"failed to revoke lease ({error})") from None
-    invocation.printer().lease_revoke(lease_id, response)
+    invocation.printer().confirm(f"lease {lease_id:016x} revoked", response)
 
 
 def time_to_live(invocation: Invocation) -> None:

@@ -79,7 +79,7 @@ def remove(invocation: Invocation) -> None:
     member_id = _member_id(invocation)
     request = rpc_pb2.MemberRemoveRequest(ID=member_id)
     response = _call(invocation, "MemberRemove", request, rpc_pb2.MemberRemoveResponse)
-    invocation.printer().member_remove(member_id, response)
+    invocation.printer().member_change(f"Member {member_id:16x} removed from", response)
 
 
 def update(invocation: Invocation) -> None:
@@ -90,7 +90,7 @@ def update(invocation: Invocation) -> None:
         raise bad_args("member peer urls not provided")
     request = rpc_pb2.MemberUpdateRequest(ID=member_id, peerURLs=urls.split(","))
     response = _call(invocation, "MemberUpdate", request, rpc_pb2.MemberUpdateResponse)
-    invocation.printer().member_update(member_id, response)
+    invocation.printer().member_change(f"Member {member_id:16x} updated in", response)
 
 
 def promote(invocation: Invocation) -> None:
@@ -98,7 +98,7 @@ def promote(invocation: Invocation) -> None:
     member_id = _member_id(invocation)
     request = rpc_pb2.MemberPromoteRequest(ID=member_id)
     response = _call(invocation, "MemberPromote", request, rpc_pb2.MemberPromoteResponse)
-    invocation.printer().member_promote(member_id, response)
+    invocation.printer().member_change(f"Member {member_id:16x} promoted in", response)
 
 
 def _member_id(invocation: Invocation) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvserver.proto import auth_pb2, rpc_pb2
+from kvserver.system.textfile import readable
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.flags import FlagSet
 from recipes.ctl.core.invocation import Invocation
@@ -14,7 +15,7 @@ def add(invocation: Invocation) -> None:
     """Create a role."""
     name = _name(invocation, "add")
     response = call(invocation, "RoleAdd", rpc_pb2.AuthRoleAddRequest(name=name), rpc_pb2.AuthRoleAddResponse)
-    invocation.printer().role_add(name, response)
+    invocation.printer().confirm(f"Role {readable(name)} created", response)
 
 
 def delete(invocation: Invocation) -> None:
@@ -22,7 +23,7 @@ def delete(invocation: Invocation) -> None:
     name = _name(invocation, "delete")
     request = rpc_pb2.AuthRoleDeleteRequest(role=name)
     response = call(invocation, "RoleDelete", request, rpc_pb2.AuthRoleDeleteResponse)
-    invocation.printer().role_delete(name, response)
+    invocation.printer().confirm(f"Role {readable(name)} deleted", response)
 
 
 def get(invocation: Invocation) -> None:
@@ -52,7 +53,7 @@ def grant_permission(invocation: Invocation) -> None:
     permission = auth_pb2.Permission(permType=auth_pb2.Permission.Type.Value(kind.upper()), key=key, range_end=end)
     request = rpc_pb2.AuthRoleGrantPermissionRequest(name=role, perm=permission)
     response = call(invocation, "RoleGrantPermission", request, rpc_pb2.AuthRoleGrantPermissionResponse)
-    invocation.printer().role_grant_permission(role, response)
+    invocation.printer().confirm(f"Role {readable(role)} updated", response)
 
 
 def revoke_permission(invocation: Invocation) -> None:
@@ -106,7 +107,7 @@ def grant_recipe(invocation: Invocation) -> None:
         permission = auth_pb2.Permission(permType=kind, key=one.key, range_end=one.range_end)
         request = rpc_pb2.AuthRoleGrantPermissionRequest(name=role, perm=permission)
         response = call(invocation, "RoleGrantPermission", request, rpc_pb2.AuthRoleGrantPermissionResponse)
-    invocation.printer().role_grant_permission(role, response)
+    invocation.printer().confirm(f"Role {readable(role)} updated", response)
     if recipe == "config" and name.endswith("/"):
         invocation.eprint(
             f"warning: access to {name} is read-only, so programs cannot store their schema or report rejections; "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.system.bounded_input import read_line
+from kvserver.system.textfile import readable
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.etcdctl.auth import call
@@ -29,7 +30,7 @@ def add(invocation: Invocation) -> None:
         name=name, password=password, options=auth_pb2.UserAddOptions(no_password=flags.on("no-password"))
     )
     response = call(invocation, "UserAdd", request, rpc_pb2.AuthUserAddResponse)
-    invocation.printer().user_add(name, response)
+    invocation.printer().confirm(f"User {readable(name)} created", response)
 
 
 def delete(invocation: Invocation) -> None:
@@ -39,7 +40,7 @@ def delete(invocation: Invocation) -> None:
     name = invocation.words[0]
     request = rpc_pb2.AuthUserDeleteRequest(name=name)
     response = call(invocation, "UserDelete", request, rpc_pb2.AuthUserDeleteResponse)
-    invocation.printer().user_delete(name, response)
+    invocation.printer().confirm(f"User {readable(name)} deleted", response)
 
 
 def get(invocation: Invocation) -> None:
@@ -73,7 +74,7 @@ def change_password(invocation: Invocation) -> None:
     name = invocation.words[0]
     request = rpc_pb2.AuthUserChangePasswordRequest(name=name, password=_read_password(invocation, name))
     response = call(invocation, "UserChangePassword", request, rpc_pb2.AuthUserChangePasswordResponse)
-    invocation.printer().user_change_password(response)
+    invocation.printer().confirm("Password updated", response)
 
 
 def grant_role(invocation: Invocation) -> None:
@@ -83,7 +84,7 @@ def grant_role(invocation: Invocation) -> None:
     user, role = invocation.words
     request = rpc_pb2.AuthUserGrantRoleRequest(user=user, role=role)
     response = call(invocation, "UserGrantRole", request, rpc_pb2.AuthUserGrantRoleResponse)
-    invocation.printer().user_grant_role(user, role, response)
+    invocation.printer().confirm(f"Role {readable(role)} is granted to user {readable(user)}", response)
 
 
 def revoke_role(invocation: Invocation) -> None:
@@ -93,7 +94,7 @@ def revoke_role(invocation: Invocation) -> None:
     user, role = invocation.words
     request = rpc_pb2.AuthUserRevokeRoleRequest(name=user, role=role)
     response = call(invocation, "UserRevokeRole", request, rpc_pb2.AuthUserRevokeRoleResponse)
-    invocation.printer().user_revoke_role(user, role, response)
+    invocation.printer().confirm(f"Role {readable(role)} is revoked from user {readable(user)}", response)
 
 
 def _read_password(invocation: Invocation, name: str) -> str:

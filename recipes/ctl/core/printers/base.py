@@ -12,15 +12,12 @@ from recipes.ctl.core.exit_codes import EXIT_BAD_FEATURE, CommandError
 from recipes.ctl.core.gotext import raw
 
 
-class Health:
+class Health(NamedTuple):
     """The result of one endpoint's health check."""
 
-    __slots__ = ("endpoint", "error", "took_nanoseconds")
-
-    def __init__(self, endpoint: str, took_nanoseconds: int, error: str) -> None:
-        self.endpoint = endpoint
-        self.took_nanoseconds = took_nanoseconds
-        self.error = error
+    endpoint: str
+    took_nanoseconds: int
+    error: str
 
     @property
     def healthy(self) -> bool:
@@ -48,6 +45,13 @@ class FileHash(NamedTuple):
 
 Statuses = Sequence[tuple[str, rpc_pb2.StatusResponse]]
 Hashes = Sequence[tuple[str, rpc_pb2.HashKVResponse]]
+MemberResponse = (
+    rpc_pb2.MemberAddResponse
+    | rpc_pb2.MemberRemoveResponse
+    | rpc_pb2.MemberUpdateResponse
+    | rpc_pb2.MemberPromoteResponse
+    | rpc_pb2.MemberListResponse
+)
 
 
 class Printer:
@@ -81,6 +85,10 @@ class Printer:
         """Return the error for output that this format does not support."""
         return CommandError(EXIT_BAD_FEATURE, f"{self.name} not supported as output format")
 
+    def confirm(self, text: str, response: Message) -> None:
+        """Print the response to a change, which has only a header. The simple format prints ``text`` instead."""
+        self.message(response)
+
     # The methods below print the results of key commands.
 
     def get(self, response: rpc_pb2.RangeResponse) -> None:
@@ -109,10 +117,6 @@ class Printer:
         """Print a new lease."""
         self.message(response)
 
-    def lease_revoke(self, lease_id: int, response: rpc_pb2.LeaseRevokeResponse) -> None:
-        """Print that a lease was revoked."""
-        self.message(response)
-
     def lease_keep_alive(self, response: rpc_pb2.LeaseKeepAliveResponse) -> None:
         """Print a renewal."""
         self.message(response)
@@ -139,16 +143,8 @@ class Printer:
         """Print that a member was added."""
         self.message(response)
 
-    def member_remove(self, member_id: int, response: rpc_pb2.MemberRemoveResponse) -> None:
-        """Print that a member was removed."""
-        self.message(response)
-
-    def member_update(self, member_id: int, response: rpc_pb2.MemberUpdateResponse) -> None:
-        """Print that a member was updated."""
-        self.message(response)
-
-    def member_promote(self, member_id: int, response: rpc_pb2.MemberPromoteResponse) -> None:
-        """Print that a member was promoted."""
+    def member_change(self, text: str, response: MemberResponse) -> None:
+        """Print the members that remain after a change. The simple format prints ``text`` and the cluster's ID."""
         self.message(response)
 
     def move_leader(self, leader: int, target: int, response: rpc_pb2.MoveLeaderResponse) -> None:
@@ -185,10 +181,6 @@ class Printer:
         """Print whether authentication is enabled."""
         self.message(response)
 
-    def user_add(self, user: str, response: rpc_pb2.AuthUserAddResponse) -> None:
-        """Print that a user was created."""
-        self.message(response)
-
     def user_get(self, user: str, response: rpc_pb2.AuthUserGetResponse) -> None:
         """Print a user's roles."""
         self.message(response)
@@ -197,40 +189,12 @@ class Printer:
         """Print the users."""
         self.message(response)
 
-    def user_delete(self, user: str, response: rpc_pb2.AuthUserDeleteResponse) -> None:
-        """Print that a user was deleted."""
-        self.message(response)
-
-    def user_change_password(self, response: rpc_pb2.AuthUserChangePasswordResponse) -> None:
-        """Print that a password was changed."""
-        self.message(response)
-
-    def user_grant_role(self, user: str, role: str, response: rpc_pb2.AuthUserGrantRoleResponse) -> None:
-        """Print that a role was granted to a user."""
-        self.message(response)
-
-    def user_revoke_role(self, user: str, role: str, response: rpc_pb2.AuthUserRevokeRoleResponse) -> None:
-        """Print that a role was revoked from a user."""
-        self.message(response)
-
-    def role_add(self, role: str, response: rpc_pb2.AuthRoleAddResponse) -> None:
-        """Print that a role was created."""
-        self.message(response)
-
     def role_get(self, role: str, response: rpc_pb2.AuthRoleGetResponse) -> None:
         """Print a role's permissions."""
         self.message(response)
 
     def role_list(self, response: rpc_pb2.AuthRoleListResponse) -> None:
         """Print the roles."""
-        self.message(response)
-
-    def role_delete(self, role: str, response: rpc_pb2.AuthRoleDeleteResponse) -> None:
-        """Print that a role was deleted."""
-        self.message(response)
-
-    def role_grant_permission(self, role: str, response: rpc_pb2.AuthRoleGrantPermissionResponse) -> None:
-        """Print that a permission was granted to a role."""
         self.message(response)
 
     def role_revoke_permission(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from kvserver.proto import auth_pb2, kv_pb2, rpc_pb2
 from recipes.ctl.core.gotext import format_duration, quote
@@ -44,6 +45,9 @@ class FieldsPrinter(Printer):
         self._field(f"{prefix}Version", pair.version)
         self._field(f"{prefix}Value", pair.value)
         self._lease(f"{prefix}Lease", pair.lease)
+
+    def confirm(self, text: str, response: Any) -> None:
+        self._header(response.header)
 
     def get(self, response: rpc_pb2.RangeResponse) -> None:
         self._header(response.header)
@@ -89,9 +93,6 @@ class FieldsPrinter(Printer):
         self._header(response.header)
         self._lease("ID", response.ID)
         self._field("TTL", response.TTL)
-
-    def lease_revoke(self, lease_id: int, response: rpc_pb2.LeaseRevokeResponse) -> None:
-        self._header(response.header)
 
     def lease_keep_alive(self, response: rpc_pb2.LeaseKeepAliveResponse) -> None:
         self._header(response.header)
@@ -172,9 +173,6 @@ class FieldsPrinter(Printer):
         for name, value in zip(("Hash", "Hash revision", "Compact revision"), hashed, strict=True):
             self._field(name, value)
 
-    def role_add(self, role: str, response: rpc_pb2.AuthRoleAddResponse) -> None:
-        self._header(response.header)
-
     def role_get(self, role: str, response: rpc_pb2.AuthRoleGetResponse) -> None:
         self._header(response.header)
         for permission in response.perm:
@@ -186,28 +184,7 @@ class FieldsPrinter(Printer):
         self._header(response.header)
         self.write('"Roles" :' + "".join(f" {quote(role)}" for role in response.roles))
 
-    def role_delete(self, role: str, response: rpc_pb2.AuthRoleDeleteResponse) -> None:
-        self._header(response.header)
-
-    def role_grant_permission(self, role: str, response: rpc_pb2.AuthRoleGrantPermissionResponse) -> None:
-        self._header(response.header)
-
     def role_revoke_permission(
         self, role: str, key: bytes, range_end: bytes, response: rpc_pb2.AuthRoleRevokePermissionResponse
     ) -> None:
-        self._header(response.header)
-
-    def user_add(self, user: str, response: rpc_pb2.AuthUserAddResponse) -> None:
-        self._header(response.header)
-
-    def user_delete(self, user: str, response: rpc_pb2.AuthUserDeleteResponse) -> None:
-        self._header(response.header)
-
-    def user_change_password(self, response: rpc_pb2.AuthUserChangePasswordResponse) -> None:
-        self._header(response.header)
-
-    def user_grant_role(self, user: str, role: str, response: rpc_pb2.AuthUserGrantRoleResponse) -> None:
-        self._header(response.header)
-
-    def user_revoke_role(self, user: str, role: str, response: rpc_pb2.AuthUserRevokeRoleResponse) -> None:
         self._header(response.header)

@@ -15,16 +15,8 @@ from google.protobuf.message import Message
 from kvserver.proto import rpc_pb2
 from kvserver.proto.fields import is_repeated
 from recipes.ctl.core.gotext import format_duration, json_string
-from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, Printer, Statuses
+from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, MemberResponse, Printer, Statuses
 from recipes.ctl.core.printers.rows import format_bool
-
-MemberResponse = (
-    rpc_pb2.MemberAddResponse
-    | rpc_pb2.MemberRemoveResponse
-    | rpc_pb2.MemberUpdateResponse
-    | rpc_pb2.MemberPromoteResponse
-    | rpc_pb2.MemberListResponse
-)
 
 
 def message_json(message: Message) -> str:
@@ -119,13 +111,7 @@ class JsonPrinter(Printer):
     def member_add(self, response: rpc_pb2.MemberAddResponse) -> None:
         self._members(response, f'"member":{_hex_member(response.member)},')
 
-    def member_remove(self, member_id: int, response: rpc_pb2.MemberRemoveResponse) -> None:
-        self._members(response)
-
-    def member_update(self, member_id: int, response: rpc_pb2.MemberUpdateResponse) -> None:
-        self._members(response)
-
-    def member_promote(self, member_id: int, response: rpc_pb2.MemberPromoteResponse) -> None:
+    def member_change(self, text: str, response: MemberResponse) -> None:
         self._members(response)
 
     def _members(self, response: MemberResponse, member: str = "") -> None:

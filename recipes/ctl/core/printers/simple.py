@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from google.protobuf.message import Message
+
 from kvserver.proto import auth_pb2, kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from kvserver.system.textfile import readable
 from recipes.ctl.core.gotext import format_duration
-from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, Printer, Statuses
+from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, MemberResponse, Printer, Statuses
 from recipes.ctl.core.printers.rows import file_status_row, format_bool, hash_rows, member_rows, status_rows
 
 
@@ -31,6 +33,9 @@ class SimplePrinter(Printer):
 
     def _listed(self, keys: bytes) -> bytes:
         return readable(keys).encode() if self._stdout.isatty() else keys
+
+    def confirm(self, text: str, response: Message) -> None:
+        self.write(text)
 
     def get(self, response: rpc_pb2.RangeResponse) -> None:
         for pair in response.kvs:
@@ -70,9 +75,6 @@ class SimplePrinter(Printer):
     def lease_grant(self, response: rpc_pb2.LeaseGrantResponse) -> None:
         self.write(f"lease {response.ID:016x} granted with TTL({response.TTL}s)")
 
-    def lease_revoke(self, lease_id: int, response: rpc_pb2.LeaseRevokeResponse) -> None:
-        self.write(f"lease {lease_id:016x} revoked")
-
     def lease_keep_alive(self, response: rpc_pb2.LeaseKeepAliveResponse) -> None:
         self.write(f"lease {response.ID:016x} keepalived with TTL({response.TTL})")
 
@@ -106,14 +108,8 @@ class SimplePrinter(Printer):
         learner = " as learner" if response.member.isLearner else ""
         self.write(f"Member {response.member.ID:16x} added{learner} to cluster {response.header.cluster_id:16x}")
 
-    def member_remove(self, member_id: int, response: rpc_pb2.MemberRemoveResponse) -> None:
-        self.write(f"Member {member_id:16x} removed from cluster {response.header.cluster_id:16x}")
-
-    def member_update(self, member_id: int, response: rpc_pb2.MemberUpdateResponse) -> None:
-        self.write(f"Member {member_id:16x} updated in cluster {response.header.cluster_id:16x}")
-
-    def member_promote(self, member_id: int, response: rpc_pb2.MemberPromoteResponse) -> None:
-        self.write(f"Member {member_id:16x} promoted in cluster {response.header.cluster_id:16x}")
+    def member_change(self, text: str, response: MemberResponse) -> None:
+        self.write(f"{text} cluster {response.header.cluster_id:16x}")
 
     def move_leader(self, leader: int, target: int, response: rpc_pb2.MoveLeaderResponse) -> None:
         self.write(f"Leadership transferred from {leader:x} to {target:x}")
@@ -145,9 +141,6 @@ class SimplePrinter(Printer):
         self.write(f"Authentication Status: {format_bool(response.enabled)}")
         self.write(f"AuthRevision: {response.authRevision}")
 
-    def user_add(self, user: str, response: rpc_pb2.AuthUserAddResponse) -> None:
-        self.write(f"User {readable(user)} created")
-
     def user_get(self, user: str, response: rpc_pb2.AuthUserGetResponse) -> None:
         self.write(f"User: {readable(user)}")
         self.write("Roles:" + "".join(f" {readable(role)}" for role in response.roles))
@@ -155,21 +148,6 @@ class SimplePrinter(Printer):
     def user_list(self, response: rpc_pb2.AuthUserListResponse) -> None:
         for user in response.users:
             self.write(readable(user))
-
-    def user_delete(self, user: str, response: rpc_pb2.AuthUserDeleteResponse) -> None:
-        self.write(f"User {readable(user)} deleted")
-
-    def user_change_password(self, response: rpc_pb2.AuthUserChangePasswordResponse) -> None:
-        self.write("Password updated")
-
-    def user_grant_role(self, user: str, role: str, response: rpc_pb2.AuthUserGrantRoleResponse) -> None:
-        self.write(f"Role {readable(role)} is granted to user {readable(user)}")
-
-    def user_revoke_role(self, user: str, role: str, response: rpc_pb2.AuthUserRevokeRoleResponse) -> None:
-        self.write(f"Role {readable(role)} is revoked from user {readable(user)}")
-
-    def role_add(self, role: str, response: rpc_pb2.AuthRoleAddResponse) -> None:
-        self.write(f"Role {readable(role)} created")
 
     def role_get(self, role: str, response: rpc_pb2.AuthRoleGetResponse) -> None:
         self.write(f"Role {readable(role)}")
@@ -195,12 +173,6 @@ class SimplePrinter(Printer):
     def role_list(self, response: rpc_pb2.AuthRoleListResponse) -> None:
         for role in response.roles:
             self.write(readable(role))
-
-    def role_delete(self, role: str, response: rpc_pb2.AuthRoleDeleteResponse) -> None:
-        self.write(f"Role {readable(role)} deleted")
-
-    def role_grant_permission(self, role: str, response: rpc_pb2.AuthRoleGrantPermissionResponse) -> None:
-        self.write(f"Role {readable(role)} updated")
 
     def role_revoke_permission(
         self, role: str, key: bytes, range_end: bytes, response: rpc_pb2.AuthRoleRevokePermissionResponse
