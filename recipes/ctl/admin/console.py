@@ -25,8 +25,7 @@ from recipes.ctl.inventory.alerts.connection import ClusterAccess
 
 def run(invocation: Invocation) -> None:
     """Serve the console until Ctrl-C."""
-    if invocation.words:
-        raise bad_args("console takes no arguments: use --listen to set the address")
+    invocation.expect_words(0, "console takes no arguments: use --listen to set the address")
     invocation.read_environment()
     flags = invocation.flags
     host, port = listen_address(invocation)

@@ -6,7 +6,6 @@ from collections.abc import Callable, Coroutine
 
 from recipes.client.client import Client
 from recipes.ctl.core.application import connected, print_json
-from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 
 
@@ -14,8 +13,7 @@ def run_delete(
     invocation: Invocation, kind: str, delete: Callable[[Client, str, bool], Coroutine[None, None, int]]
 ) -> None:
     """Run ``delete(client, name, force)`` for the command's only argument, and print how many keys it removed."""
-    if len(invocation.words) != 1:
-        raise bad_args(f"expected one {kind} name: {invocation.command.use_line}")
+    invocation.expect_words(1, f"expected one {kind} name: {invocation.command.use_line}")
     name, force = invocation.words[0], invocation.flags.on("force")
     print_deleted(invocation, f"{kind} {name}", connected(invocation, lambda client: delete(client, name, force)))
 

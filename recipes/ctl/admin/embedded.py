@@ -86,8 +86,7 @@ def _stop(files: EmbeddedFiles) -> None:
 
 
 def _files(invocation: Invocation) -> EmbeddedFiles:
-    if invocation.words:
-        raise bad_args(f"embedded {invocation.command.name} takes no arguments; use --endpoints embedded:PATH")
+    invocation.expect_words(0, f"embedded {invocation.command.name} takes no arguments; use --endpoints embedded:PATH")
     endpoint = invocation.settings().endpoints[0]
     data_dir = embedded_data_dir(endpoint)
     if data_dir is None:

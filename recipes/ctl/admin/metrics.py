@@ -20,7 +20,7 @@ from kvserver.system.processes import on_stop_signals, run_server_loop
 from kvserver.system.tcp import configure_tcp
 from recipes.client.key_ranges import to_bytes
 from recipes.ctl.admin.console import cannot_listen, connection_of, listen_address
-from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.live.live_catalog import LiveCatalog
@@ -40,8 +40,7 @@ class ScrapeHandler(RequestHandler):
 
 def run(invocation: Invocation) -> None:
     """Serve the metrics until Ctrl-C; without ``--listen``, print them once."""
-    if invocation.words:
-        raise bad_args("metrics takes no arguments: use --listen to set the address")
+    invocation.expect_words(0, "metrics takes no arguments: use --listen to set the address")
     invocation.read_environment()
     with invocation.background_log(), ExitStack() as stack:
         sockets = []

@@ -96,9 +96,7 @@ def delete(invocation: Invocation) -> None:
     if not invocation.flags.on("dead"):
         run_delete(invocation, "queue", lambda client, name, force: Queue(client, name).delete(force=force))
         return
-    if len(invocation.words) != 1:
-        raise bad_args(f"expected one queue name: {invocation.command.use_line}")
-    name = invocation.words[0]
+    (name,) = invocation.expect_words(1, f"expected one queue name: {invocation.command.use_line}")
     count = connected(invocation, lambda client: discard_dead(QueueStore(client, name)))
     if not count:
         warn_of_unknown_queue(invocation, name)

@@ -63,9 +63,7 @@ def jobs(invocation: Invocation) -> None:
 
 def cancel(invocation: Invocation) -> None:
     """Cancel a job. Fail if it was neither waiting nor running."""
-    if len(invocation.words) != 2:
-        raise bad_args("queue cancel requires a queue name and a job ID")
-    queue, job_id = invocation.words
+    queue, job_id = invocation.expect_words(2, "queue cancel requires a queue name and a job ID")
     result = connected(invocation, lambda client: job_actions.cancel(QueueStore(client, queue), job_id))
     text = readable(f"job {job_id} of queue {queue} {CANCEL_OUTCOMES[result]}")
     if invocation.printer().name == "json":

@@ -5,7 +5,6 @@ from __future__ import annotations
 from recipes.client.client import Client
 from recipes.ctl.admin.namespaces import warn_of_unknown_queue
 from recipes.ctl.core.application import connected, print_json
-from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.jobs.queue.pause import pause_queue, resume_queue
 from recipes.jobs.queue.store import QueueStore
@@ -42,6 +41,4 @@ def _report(invocation: Invocation, name: str, text: str, *, is_paused: bool, ha
 
 
 def _queue_name(invocation: Invocation) -> str:
-    if len(invocation.words) != 1:
-        raise bad_args(f"queue {invocation.command.name} takes one queue name")
-    return invocation.words[0]
+    return invocation.expect_words(1, f"queue {invocation.command.name} takes one queue name")[0]

@@ -7,7 +7,7 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CallError
 
@@ -28,8 +28,7 @@ def call(invocation: Invocation, method: str, request: Message, response_type: t
 
 def enable(invocation: Invocation) -> None:
     """Enable authentication. If necessary, first create the root role and grant it to root."""
-    if invocation.words:
-        raise bad_args("auth enable command does not accept any arguments")
+    invocation.expect_words(0, "auth enable command does not accept any arguments")
     try:
         call(invocation, "AuthEnable", rpc_pb2.AuthEnableRequest(), rpc_pb2.AuthEnableResponse)
     except CommandError as error:
@@ -44,15 +43,13 @@ def enable(invocation: Invocation) -> None:
 
 def disable(invocation: Invocation) -> None:
     """Disable authentication."""
-    if invocation.words:
-        raise bad_args("auth disable command does not accept any arguments")
+    invocation.expect_words(0, "auth disable command does not accept any arguments")
     call(invocation, "AuthDisable", rpc_pb2.AuthDisableRequest(), rpc_pb2.AuthDisableResponse)
     invocation.line("Authentication Disabled")
 
 
 def status(invocation: Invocation) -> None:
     """Print whether authentication is enabled."""
-    if invocation.words:
-        raise bad_args("auth status command does not accept any arguments")
+    invocation.expect_words(0, "auth status command does not accept any arguments")
     response = call(invocation, "AuthStatus", rpc_pb2.AuthStatusRequest(), rpc_pb2.AuthStatusResponse)
     invocation.printer().auth_status(response)

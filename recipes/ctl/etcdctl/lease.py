@@ -18,8 +18,7 @@ NOT_FOUND_TEXT = "etcdserver: requested lease not found"
 
 def grant(invocation: Invocation) -> None:
     """Grant a lease."""
-    if len(invocation.words) != 1:
-        raise bad_args("lease grant command needs TTL argument")
+    invocation.expect_words(1, "lease grant command needs TTL argument")
     try:
         ttl = parse_int(invocation.words[0])
     except ValueError as error:
@@ -36,8 +35,7 @@ def grant(invocation: Invocation) -> None:
 
 def revoke(invocation: Invocation) -> None:
     """Revoke a lease."""
-    if len(invocation.words) != 1:
-        raise bad_args("lease revoke command needs 1 argument")
+    invocation.expect_words(1, "lease revoke command needs 1 argument")
     lease_id = _lease_id(invocation.words[0])
     client = invocation.client()
     try:
@@ -54,8 +52,7 @@ def revoke(invocation: Invocation) -> None:
 
 def time_to_live(invocation: Invocation) -> None:
     """Show a lease."""
-    if len(invocation.words) != 1:
-        raise bad_args("lease timetolive command needs lease ID as argument")
+    invocation.expect_words(1, "lease timetolive command needs lease ID as argument")
     keys = invocation.flags.on("keys")
     client = invocation.client()
     request = rpc_pb2.LeaseTimeToLiveRequest(ID=_lease_id(invocation.words[0]), keys=keys)
@@ -80,8 +77,7 @@ def list_leases(invocation: Invocation) -> None:
 
 def keep_alive(invocation: Invocation) -> None:
     """Renew a lease, once or until it expires or is revoked."""
-    if len(invocation.words) != 1:
-        raise bad_args("lease keep-alive command needs lease ID as argument")
+    invocation.expect_words(1, "lease keep-alive command needs lease ID as argument")
     lease_id = _lease_id(invocation.words[0])
     once = invocation.flags.on("once")
     client = invocation.client()

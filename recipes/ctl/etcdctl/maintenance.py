@@ -14,15 +14,13 @@ from recipes.ctl.etcdctl.endpoint import cluster_endpoints
 
 def list_alarms(invocation: Invocation) -> None:
     """Print the active alarms."""
-    if invocation.words:
-        raise bad_args("alarm list command accepts no arguments")
+    invocation.expect_words(0, "alarm list command accepts no arguments")
     invocation.printer().alarm(_alarm(invocation, invocation.client(), rpc_pb2.AlarmRequest()))
 
 
 def disarm_alarms(invocation: Invocation) -> None:
     """Disarm all alarms and print them."""
-    if invocation.words:
-        raise bad_args("alarm disarm command accepts no arguments")
+    invocation.expect_words(0, "alarm disarm command accepts no arguments")
     client = invocation.client()
     raised = _alarm(invocation, client, rpc_pb2.AlarmRequest())
     cleared = rpc_pb2.AlarmResponse(header=raised.header)
@@ -43,8 +41,7 @@ def _alarm(invocation: Invocation, client: Client, request: rpc_pb2.AlarmRequest
 
 def compact(invocation: Invocation) -> None:
     """Compact the history before a revision."""
-    if len(invocation.words) != 1:
-        raise bad_args("compaction command needs 1 argument")
+    invocation.expect_words(1, "compaction command needs 1 argument")
     try:
         revision = parse_int(invocation.words[0])
     except ValueError as error:
@@ -128,8 +125,7 @@ def _downgrade(
 
 def move_leader(invocation: Invocation) -> None:
     """Find the leader among the endpoints and transfer its leadership."""
-    if len(invocation.words) != 1:
-        raise bad_args("move-leader command needs 1 argument")
+    invocation.expect_words(1, "move-leader command needs 1 argument")
     try:
         target = parse_int(invocation.words[0], 16, unsigned=True)
     except ValueError as error:

@@ -102,8 +102,7 @@ def promote(invocation: Invocation) -> None:
 
 
 def _member_id(invocation: Invocation) -> int:
-    if len(invocation.words) != 1:
-        raise bad_args("member ID is not provided")
+    invocation.expect_words(1, "member ID is not provided")
     try:
         return parse_int(invocation.words[0], 16, unsigned=True)
     except ValueError as error:

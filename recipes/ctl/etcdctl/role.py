@@ -35,8 +35,7 @@ def get(invocation: Invocation) -> None:
 
 def list_roles(invocation: Invocation) -> None:
     """Print the roles."""
-    if invocation.words:
-        raise bad_args("role list command requires no arguments")
+    invocation.expect_words(0, "role list command requires no arguments")
     response = call(invocation, "RoleList", rpc_pb2.AuthRoleListRequest(), rpc_pb2.AuthRoleListResponse)
     invocation.printer().role_list(response)
 
@@ -86,15 +85,12 @@ def permission_range(args: list[bytes], flags: FlagSet) -> tuple[bytes, bytes]:
 
 
 def _name(invocation: Invocation, verb: str) -> str:
-    if len(invocation.words) != 1:
-        raise bad_args(f"role {verb} command requires role name as its argument")
-    return invocation.words[0]
+    return invocation.expect_words(1, f"role {verb} command requires role name as its argument")[0]
 
 
 def grant_recipe(invocation: Invocation) -> None:
     """Grant a role the permissions for a recipe."""
-    if len(invocation.words) != 3:
-        raise bad_args("role grant-recipe command requires role name, recipe and name as its argument")
+    invocation.expect_words(3, "role grant-recipe command requires role name, recipe and name as its argument")
     from recipes.ctl.inventory.permissions import permissions
 
     role, recipe, name = invocation.words

@@ -107,9 +107,7 @@ def _read(invocation: Invocation, path: str, read: Callable[[Contents], T]) -> T
 
 
 def _only_file(invocation: Invocation, command: str) -> str:
-    if len(invocation.words) != 1:
-        raise bad_args(f"snapshot {command} requires exactly one argument")
-    return invocation.words[0]
+    return invocation.expect_words(1, f"snapshot {command} requires exactly one argument")[0]
 
 
 def restore(invocation: Invocation) -> None:

@@ -14,7 +14,6 @@ from recipes.ctl.core.exit_codes import (
     EXIT_ERROR,
     EXIT_INVALID_INPUT,
     CommandError,
-    bad_args,
 )
 from recipes.ctl.core.flags import FlagError
 from recipes.ctl.core.gotext import parse_int, quote
@@ -47,8 +46,7 @@ _TARGETS = {
 
 def run(invocation: Invocation) -> None:
     """Read a txn and run it."""
-    if invocation.words:
-        raise bad_args("txn command does not accept argument")
+    invocation.expect_words(0, "txn command does not accept argument")
     client = invocation.client()
     request = rpc_pb2.TxnRequest()
     _prompt(invocation, "compares:")

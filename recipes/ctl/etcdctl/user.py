@@ -13,8 +13,7 @@ from recipes.ctl.etcdctl.auth import call
 def add(invocation: Invocation) -> None:
     """Create a user."""
     flags = invocation.flags
-    if len(invocation.words) != 1:
-        raise bad_args("user add command requires user name as its argument")
+    invocation.expect_words(1, "user add command requires user name as its argument")
     name, password = invocation.words[0], ""
     if not flags.on("no-password"):
         password = flags.text("new-user-password")
@@ -35,9 +34,7 @@ def add(invocation: Invocation) -> None:
 
 def delete(invocation: Invocation) -> None:
     """Remove a user."""
-    if len(invocation.words) != 1:
-        raise bad_args("user delete command requires user name as its argument")
-    name = invocation.words[0]
+    (name,) = invocation.expect_words(1, "user delete command requires user name as its argument")
     request = rpc_pb2.AuthUserDeleteRequest(name=name)
     response = call(invocation, "UserDelete", request, rpc_pb2.AuthUserDeleteResponse)
     invocation.printer().confirm(f"User {readable(name)} deleted", response)
@@ -45,9 +42,7 @@ def delete(invocation: Invocation) -> None:
 
 def get(invocation: Invocation) -> None:
     """Show a user's roles."""
-    if len(invocation.words) != 1:
-        raise bad_args("user get command requires user name as its argument")
-    name = invocation.words[0]
+    (name,) = invocation.expect_words(1, "user get command requires user name as its argument")
     response = call(invocation, "UserGet", rpc_pb2.AuthUserGetRequest(name=name), rpc_pb2.AuthUserGetResponse)
     if not invocation.flags.on("detail"):
         invocation.printer().user_get(name, response)
@@ -61,17 +56,14 @@ def get(invocation: Invocation) -> None:
 
 def list_users(invocation: Invocation) -> None:
     """Print the users."""
-    if invocation.words:
-        raise bad_args("user list command requires no arguments")
+    invocation.expect_words(0, "user list command requires no arguments")
     response = call(invocation, "UserList", rpc_pb2.AuthUserListRequest(), rpc_pb2.AuthUserListResponse)
     invocation.printer().user_list(response)
 
 
 def change_password(invocation: Invocation) -> None:
     """Change a user's password."""
-    if len(invocation.words) != 1:
-        raise bad_args("user passwd command requires user name as its argument")
-    name = invocation.words[0]
+    (name,) = invocation.expect_words(1, "user passwd command requires user name as its argument")
     request = rpc_pb2.AuthUserChangePasswordRequest(name=name, password=_read_password(invocation, name))
     response = call(invocation, "UserChangePassword", request, rpc_pb2.AuthUserChangePasswordResponse)
     invocation.printer().confirm("Password updated", response)
@@ -79,9 +71,7 @@ def change_password(invocation: Invocation) -> None:
 
 def grant_role(invocation: Invocation) -> None:
     """Grant a role to a user."""
-    if len(invocation.words) != 2:
-        raise bad_args("user grant command requires user name and role name as its argument")
-    user, role = invocation.words
+    user, role = invocation.expect_words(2, "user grant command requires user name and role name as its argument")
     request = rpc_pb2.AuthUserGrantRoleRequest(user=user, role=role)
     response = call(invocation, "UserGrantRole", request, rpc_pb2.AuthUserGrantRoleResponse)
     invocation.printer().confirm(f"Role {readable(role)} is granted to user {readable(user)}", response)
@@ -89,9 +79,7 @@ def grant_role(invocation: Invocation) -> None:
 
 def revoke_role(invocation: Invocation) -> None:
     """Revoke a role from a user."""
-    if len(invocation.words) != 2:
-        raise bad_args("user revoke-role requires user name and role name as its argument")
-    user, role = invocation.words
+    user, role = invocation.expect_words(2, "user revoke-role requires user name and role name as its argument")
     request = rpc_pb2.AuthUserRevokeRoleRequest(name=user, role=role)
     response = call(invocation, "UserRevokeRole", request, rpc_pb2.AuthUserRevokeRoleResponse)
     invocation.printer().confirm(f"Role {readable(role)} is revoked from user {readable(user)}", response)

@@ -77,8 +77,7 @@ def run(invocation: Invocation) -> None:
 
 def _check_arguments(invocation: Invocation) -> None:
     flags = invocation.flags
-    if len(invocation.words) != 1:
-        raise bad_args('undelete takes one prefix; use "" for all keys')
+    invocation.expect_words(1, 'undelete takes one prefix; use "" for all keys')
     invocation.check_prefix_in_namespace(invocation.args[0])
     chosen: list[str] = [name for name in ("from", "rev", "change", "before") if name in flags.given]
     for name in chosen:

@@ -53,9 +53,7 @@ def run(invocation: Invocation) -> None:
 
 
 def _read(invocation: Invocation) -> list[CrontabEntry]:
-    if len(invocation.words) != 1:
-        raise bad_args("cron run takes one crontab file, or - for standard input")
-    (path,) = invocation.words
+    (path,) = invocation.expect_words(1, "cron run takes one crontab file, or - for standard input")
     try:
         data = read_stream(invocation.stdin) if path == "-" else read_file(path)
         crontab = Crontab(data, invocation.flags.text("namespace"))

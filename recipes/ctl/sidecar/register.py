@@ -67,8 +67,7 @@ def run(invocation: Invocation) -> None:
 
 def register(invocation: Invocation) -> None:
     """Keep an external instance registered until interrupted."""
-    if len(invocation.words) != 1:
-        raise bad_args("register takes one service: kvctl register db --address 10.0.0.5:5432 --check tcp")
+    invocation.expect_words(1, "register takes one service: kvctl register db --address 10.0.0.5:5432 --check tcp")
     if "port" in invocation.flags.given and not invocation.flags.number("port"):
         raise bad_args("--port 0: specify the port that the instance listens on")
     address, environ = _address(invocation)

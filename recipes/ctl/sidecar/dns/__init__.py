@@ -33,8 +33,7 @@ def run(invocation: Invocation) -> None:
     from recipes.ctl.sidecar.dns.zone import ServiceZone
 
     flags = invocation.flags
-    if invocation.words:
-        raise bad_args("dns takes no arguments: use --listen to set the address and --domain to set the domain")
+    invocation.expect_words(0, "dns takes no arguments: use --listen to set the address and --domain to set the domain")
     domain = flags.text("domain").strip(".").lower()
     if not _DOMAIN.fullmatch(domain):
         raise bad_args(f"--domain={flags.text('domain')}: expected a short name of letters, digits, hyphens and dots")
