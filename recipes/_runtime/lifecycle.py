@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
 from contextvars import Context
 from datetime import timedelta
 from functools import wraps
@@ -272,6 +272,14 @@ def mark_retrieved(task: asyncio.Task[Any]) -> None:
     """Suppress asyncio's "exception was never retrieved" log for a shared task whose waiters have all left."""
     if not task.cancelled():
         task.exception()
+
+
+async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:
+    """Cancel the tasks and wait until they have ended, without raising their exceptions. There may be no tasks."""
+    for task in tasks:
+        task.cancel()
+    if tasks:
+        await asyncio.wait(tasks)
 
 
 async def first_of(*steps: Awaitable[object]) -> None:

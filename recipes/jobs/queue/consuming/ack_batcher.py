@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from contextvars import Context
 
 from kvserver.proto.rpc_pb2 import ResponseOp, TxnRequest
+from recipes._runtime.lifecycle import cancel_and_wait
 from recipes._runtime.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
@@ -161,10 +162,7 @@ class AckBatcher:
             if self.alone:
                 await asyncio.wait(self.alone, timeout=max(0, deadline - now()))
         finally:
-            for task in self.alone:
-                task.cancel()
-            if self.alone:
-                await asyncio.wait(self.alone)
+            await cancel_and_wait(self.alone)
 
     def _send_overdue(self) -> None:
         self._timer = None

@@ -20,7 +20,7 @@ from recipes._core.mirror.prefix_mirror import Mirror
 from recipes._core.rejected_watch import retry_seconds
 from recipes._core.stop_signal import StopReason
 from recipes._runtime.event_loops.cross_thread import post_unless_closed
-from recipes._runtime.lifecycle import first_of, start_detached
+from recipes._runtime.lifecycle import cancel_and_wait, first_of, start_detached
 from recipes._runtime.loggers import get_logger
 from recipes.client.key_ranges import to_bytes
 from recipes.client.session import Session
@@ -216,10 +216,7 @@ class Source:
         """Leave the wait list."""
         if self._pauses is not None:
             self._pauses.close()
-        for waiter in self._waiters:
-            waiter.cancel()
-        if self._waiters:
-            await asyncio.wait(self._waiters)
+        await cancel_and_wait(self._waiters)
 
     async def close(self) -> None:
         """Stop watching for cancellations."""
