@@ -183,7 +183,7 @@ class LocalCluster:
         async with asyncio.TaskGroup() as tasks:
             members = [tasks.create_task(self._run_member(number)) for number in range(len(self._places))]
             asked = tasks.create_task(stop.wait())
-            ended = tasks.create_task(_all_ended(members))
+            ended = tasks.create_task(asyncio.wait(members))
             console = tasks.create_task(self._show_console(self._console)) if self._console is not None else None
             await asyncio.wait((asked, ended), return_when=asyncio.FIRST_COMPLETED)
             self._stopping = True
@@ -253,10 +253,6 @@ class LocalCluster:
                 if process.returncode is None:
                     _say(f"process {process.pid} did not stop in time: killed")
                     process.kill()
-
-
-async def _all_ended(tasks: Sequence[asyncio.Task[None]]) -> None:
-    await asyncio.wait(tasks)
 
 
 async def _read_line(stream: asyncio.StreamReader) -> bytes:

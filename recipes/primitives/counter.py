@@ -176,7 +176,7 @@ class Counter:
         insists_from = now() + (deadline - now()) * STARVATION_FRACTION
         while True:
             try:
-                seen = self._seen or await self._look(deadline)
+                seen = self._seen or self._take(await self._client.range(self._key, timeout=_until(deadline)))
                 if lost is not None and seen.mod_revision != lost.seen.mod_revision:
                     # The counter has changed, so the attempt whose response was lost can no longer be applied. Check
                     # whether that attempt has already been applied. If so, it made the first change after the value
@@ -228,9 +228,6 @@ class Counter:
                 most = min(64 * CONFLICT_SECONDS, (deadline - now()) / 4)
                 await asyncio.sleep(conflict_backoff_seconds(CONFLICT_SECONDS, 2 * earlier_backoffs, most))
                 insists = now() >= insists_from
-
-    async def _look(self, deadline: float) -> _Seen:
-        return self._take(await self._client.range(self._key, timeout=_until(deadline)))
 
     def _take(self, found: RangeResult) -> _Seen:
         item = found.first
