@@ -353,7 +353,6 @@ class _Output:
         os.ftruncate(2, 0)
 
     def report_ready(self) -> None:
-        """Report a successful start."""
         if self._pipe is not None:
             os.close(self._pipe)
             self._pipe = None

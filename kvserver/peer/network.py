@@ -492,7 +492,6 @@ class _Incoming:
 
     @property
     def bytes_received(self) -> int:
-        """Bytes received so far."""
         return self._connection.bytes_received
 
     def check(self) -> None:
@@ -504,7 +503,6 @@ class _Incoming:
             self.close("idle timeout")
 
     def close(self, reason: str) -> None:
-        """Close the connection."""
         self._connection.close(reason)
 
     def _take(self, frames: Sequence[tuple[int, bytes]]) -> None:

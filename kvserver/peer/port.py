@@ -173,7 +173,6 @@ class _HttpServer(HTTPServerConnectionDelegate):
         self._connections.discard(server_conn)
 
     async def close(self) -> None:
-        """Close all connections."""
         while self._connections:
             await next(iter(self._connections)).close()
 
@@ -197,7 +196,6 @@ class _Request(HTTPMessageDelegate):
         self._connection = connection
 
     def headers_received(self, start_line: object, headers: HTTPHeaders) -> None:
-        """Handle the start line and headers."""
         assert isinstance(start_line, RequestStartLine)
         self._start_line = start_line
         self._headers = headers

@@ -28,7 +28,6 @@ class _Deferred:
         self._work = work
 
     def run_deferred(self, count: int) -> None:
-        """Do the work."""
         self._work()
 
 

@@ -661,7 +661,6 @@ def _config() -> Command:
 
 
 def _cron_run() -> Command:
-    """Declare ``cron run``."""
     return Command(
         "run <crontab>",
         "Runs the jobs of a crontab, with each run on only one machine",
@@ -689,7 +688,6 @@ def _cron_run() -> Command:
 
 
 def _once_run() -> Command:
-    """Declare ``once run``."""
     return Command(
         "run <name> -- <program> [argument...]",
         "Runs a program once across all machines",

@@ -131,7 +131,6 @@ class _Session:
 
     @property
     def is_in_savepoint(self) -> bool:
-        """Whether the session has begun a savepoint."""
         return (session := self._session()) is not None and session.in_nested_transaction()
 
     def record_use(self, block: Block, transaction: _Transaction) -> None:

@@ -161,5 +161,4 @@ class JsonPrinter(Printer):
 
 
 def _hex_member(member: rpc_pb2.Member) -> str:
-    """Return a member with its id in hex."""
     return f'{{"ID":"{member.ID:x}"' + "".join(f",{part}" for part in _members(member) if part[:5] != '"ID":') + "}"
