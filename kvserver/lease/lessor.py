@@ -86,7 +86,8 @@ class Lessor:
         """The last replicated remaining TTL in seconds, by lease ID. Not every lease has such a checkpoint."""
         self.on_extended: Callable[[int, float], None] | None = None
         """Called on the leader with the ID and the new expiry of each lease that is granted or renewed."""
-        self._promoted = False
+        self.promoted = False
+        """Whether this member is responsible for expiring leases."""
         self._checked_at = -inf
         """The latest time that was passed to :meth:`expired`."""
         # The expiry heap holds (time of the next check, lease ID) pairs. A renewal does not update the heap, which
@@ -127,7 +128,7 @@ class Lessor:
         self.check_grant(lease_id, ttl)
         lease = Lease(lease_id, max(ttl, self.minimum_ttl))
         self._leases[lease_id] = lease
-        if self._promoted:
+        if self.promoted:
             lease.expiry = now + lease.ttl
             self._queue(lease, lease.expiry)
             if self.on_extended is not None:
@@ -247,7 +248,7 @@ class Lessor:
         self._leases = {}
         self.checkpoints = {}
         self._heap.clear()
-        self._promoted = False
+        self.promoted = False
         for start in range(0, len(leases), LEASE_LIST_SLICE):
             for row in leases[start : start + LEASE_LIST_SLICE]:
                 self._leases[row[0]] = Lease(row[0], row[1])
@@ -260,18 +261,13 @@ class Lessor:
         self._leases = other._leases
         self.checkpoints = other.checkpoints
         self._heap.clear()
-        self._promoted = False
+        self.promoted = False
 
     # -- leader-only state ----------------------------------------------------------------------------------------
 
-    @property
-    def promoted(self) -> bool:
-        """Whether this member is responsible for expiring leases."""
-        return self._promoted
-
     def promote(self, now: float, extend: float = 0.0) -> None:
         """Start tracking expiry. Every lease gets its full TTL plus ``extend`` seconds."""
-        self._promoted = True
+        self.promoted = True
         self._checked_at = -inf
         self._heap.clear()
         for lease in self._leases.values():
@@ -300,7 +296,7 @@ class Lessor:
 
     def demote(self) -> None:
         """Stop tracking expiry."""
-        self._promoted = False
+        self.promoted = False
         self._heap.clear()
         for lease in self._leases.values():
             lease.expiry = None
