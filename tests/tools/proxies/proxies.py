@@ -11,6 +11,7 @@ from tests.tools.proxies.sources import (
     Member,
     Name,
     UnknownShapeError,
+    bases,
     class_of,
     definition,
     is_event,
@@ -253,8 +254,11 @@ class ClassWriter:
         given = f"[{', '.join(variables)}]" if variables else ""
         parents = ", ".join(self.parents(node))
         lines = [f"class {own}({parents}):", documentation(node, 1), f"    _inner: source.{own}{given}", ""]
+        # A proxy also has the members of its original's ancestors that have no proxy, such as mixins.
+        proxied = [parent for parent, _ in bases(self.name) if parent != self.name and needs_proxy(parent)]
+        covered = {ancestor for parent in proxied for ancestor, _ in bases(parent)}
         for key, member in members(self.name).items():
-            is_inherited = member.owner != self.name and needs_proxy(member.owner)
+            is_inherited = member.owner in covered
             # An inherited constructor is generated again, because its code names the class that it instantiates.
             if not is_inherited or key == "__init__":
                 lines += [self.member(key, member), ""]
