@@ -6,19 +6,12 @@
 Start with ``store.py``.
 """
 
-from kvserver.mvcc.ranges import RangeOptions, RangeResult
-from kvserver.mvcc.snapshot import SnapshotFormatError
-from kvserver.mvcc.store import Leases, Store
-from kvserver.mvcc.watch import WatchableStore, WatchError, WatchSink, WatchStream
-
-__all__ = [
-    "Leases",
-    "RangeOptions",
-    "RangeResult",
-    "SnapshotFormatError",
-    "Store",
-    "WatchError",
-    "WatchSink",
-    "WatchStream",
-    "WatchableStore",
-]
+from kvserver.mvcc.ranges import RangeOptions as RangeOptions
+from kvserver.mvcc.ranges import RangeResult as RangeResult
+from kvserver.mvcc.snapshot import SnapshotFormatError as SnapshotFormatError
+from kvserver.mvcc.store import Leases as Leases
+from kvserver.mvcc.store import Store as Store
+from kvserver.mvcc.watch import WatchableStore as WatchableStore
+from kvserver.mvcc.watch import WatchError as WatchError
+from kvserver.mvcc.watch import WatchSink as WatchSink
+from kvserver.mvcc.watch import WatchStream as WatchStream

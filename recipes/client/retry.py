@@ -47,17 +47,9 @@ from recipes._runtime.instruments import instruments
 from recipes._runtime.lifecycle import first_of
 from recipes.client.lease_clock import now
 from recipes.client.pacer import pacer_of
-from recipes.errors import ClientError, is_outage, is_transient
-
-__all__ = [
-    "BACKOFF_SECONDS_MAX",
-    "Retry",
-    "StreamBackoff",
-    "backoff_seconds",
-    "conflict_backoff_seconds",
-    "is_outage",
-    "is_transient",
-]
+from recipes.errors import ClientError
+from recipes.errors import is_outage as is_outage
+from recipes.errors import is_transient as is_transient
 
 T = TypeVar("T")
 

@@ -17,20 +17,11 @@ from recipes.client.session import Session
 from recipes.locks.acquisition import Acquisition
 from recipes.locks.fencing import HeldObject
 from recipes.locks.sql import async_to_sync
-from recipes.locks.sql.block import Block
+from recipes.locks.sql.block import Block as Block
 from recipes.locks.sql.django_hooks import observe_django, watch_own_connections
 from recipes.locks.sql.kept_acquisition import Caller, KeptAcquisition, django_caller
-from recipes.locks.sql.sqlalchemy_hooks import COMMIT_AFTER_LOCK, observe_sqlalchemy
-
-__all__ = [
-    "COMMIT_AFTER_LOCK",
-    "Block",
-    "begin_block",
-    "for_callers_transaction",
-    "install_hooks",
-    "new_acquisition",
-    "note_transactions",
-]
+from recipes.locks.sql.sqlalchemy_hooks import COMMIT_AFTER_LOCK as COMMIT_AFTER_LOCK
+from recipes.locks.sql.sqlalchemy_hooks import observe_sqlalchemy
 
 
 def new_acquisition(
