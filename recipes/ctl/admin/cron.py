@@ -6,7 +6,7 @@ from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
-from recipes.ctl.core.application import connected, is_table_on_terminal, one_name, print_json, show
+from recipes.ctl.core.application import Record, connected, is_table_on_terminal, one_name, print_json, show
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.cron.cron_jobs import read_cron_jobs, runs
@@ -19,8 +19,6 @@ OUTPUT_WIDTH = 80
 
 SCHEDULE_KEYS = 2
 """A stored schedule has a record and an index key."""
-
-Record = dict[str, Json]
 
 
 def run(invocation: Invocation) -> None:

@@ -10,16 +10,13 @@ from recipes._runtime.denied_requests import if_permitted
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.client.txn import CreateRevision, Delete
-from recipes.client.types import Json
 from recipes.ctl.admin.namespaces import suggestions
-from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.core.application import Record, connected, one_name, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.lock_holders import lock_states, split_name
 from recipes.ctl.inventory.locks import Queue, queues
 from recipes.service.keys import LEADERS
-
-Record = dict[str, Json]
 
 
 def locks(invocation: Invocation) -> None:

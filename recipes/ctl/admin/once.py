@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from recipes.client.client import Client
-from recipes.client.types import Json
 from recipes.ctl.admin.namespaces import listed
-from recipes.ctl.core.application import one_name, show
+from recipes.ctl.core.application import Record, one_name, show
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.reading.access import scan_permitted
 from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.inventory.reading.leases import lease_ttls
 from recipes.jobs.once.keys import ONCE, RECORD
 from recipes.jobs.once.once import OnceRecord as Work
-
-Record = dict[str, Json]
 
 
 def run(invocation: Invocation) -> None:

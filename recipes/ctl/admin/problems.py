@@ -13,16 +13,13 @@ from datetime import UTC, datetime
 
 from recipes._core.quantities import length, many
 from recipes._runtime.kvctl_command import kvctl_command
-from recipes.client.types import Json
 from recipes.ctl.admin.console import connection_of
-from recipes.ctl.core.application import connected, is_table_on_terminal, one_name, show
+from recipes.ctl.core.application import Record, connected, is_table_on_terminal, one_name, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.alerts.cluster_alerts import NOT_CHECKED, Alert
 from recipes.ctl.inventory.alerts.diagnosis import diagnose
 from recipes.service.monitoring.problem_record import ProcessProblem
-
-Record = dict[str, Json]
 
 
 def run(invocation: Invocation) -> None:

@@ -12,10 +12,9 @@ from functools import partial
 from recipes._core.quantities import length, many, size
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.client import Client
-from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed, warn_of_unknown_queue
-from recipes.ctl.core.application import connected, one_name, print_json, show
+from recipes.ctl.core.application import Record, connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.alerts.queue_causes import causes, last_error
@@ -27,8 +26,6 @@ from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.ctl.operations.jobs import discard_dead, retry_dead, run_retries_now
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue
 from recipes.jobs.queue.store import QueueStore
-
-Record = dict[str, Json]
 
 COLUMNS = ("queue", "ready", "delayed", "claimed", "dead", "waiting", "retrying", "oldest", "state")
 HEADINGS = {"ready": "queued", "claimed": "running", "waiting": "idle"}

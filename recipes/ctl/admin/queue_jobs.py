@@ -10,9 +10,8 @@ from datetime import UTC, datetime
 from kvserver.system.textfile import readable
 from recipes._core.quantities import length
 from recipes.client.client import Client
-from recipes.client.types import Json
 from recipes.ctl.admin.namespaces import listed
-from recipes.ctl.core.application import connected, print_json, show
+from recipes.ctl.core.application import Record, connected, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.backlogs.backlog import written_by
@@ -31,8 +30,6 @@ from recipes.ctl.operations import jobs as job_actions
 from recipes.jobs.queue.listing import ListedJob, read_page
 from recipes.jobs.queue.search import origin_of
 from recipes.jobs.queue.store import QueueStore
-
-Record = dict[str, Json]
 
 COLUMNS = ("id", "state", "attempt", "worker", "when", "value", "error")
 

@@ -6,9 +6,8 @@ from kvserver.system.textfile import readable
 from recipes._runtime.instance import Status
 from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.client import Client
-from recipes.client.types import Json
 from recipes.ctl.admin.namespaces import listed
-from recipes.ctl.core.application import connected, one_name, print_json, show
+from recipes.ctl.core.application import Record, connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.reading.key_classifier import RecipeKind
@@ -16,8 +15,6 @@ from recipes.ctl.inventory.reading.leases import lease_ttls
 from recipes.ctl.inventory.services import instances, requested_statuses, services
 from recipes.ctl.operations.instance_status import set_status
 from recipes.formats import Format, Native, format_of
-
-Record = dict[str, Json]
 
 SUGGESTED_IDS_MAX = 10
 

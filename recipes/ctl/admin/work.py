@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from recipes.client.client import Client
-from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
-from recipes.ctl.core.application import is_table_on_terminal, one_name, show
+from recipes.ctl.core.application import Record, is_table_on_terminal, one_name, show
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.backlogs.queues import inboxes
 from recipes.ctl.inventory.backlogs.worker_pools import pools, read_pool
@@ -14,8 +13,6 @@ from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.jobs.queue.status import read_counts
 from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.work.work import Work
-
-Record = dict[str, Json]
 
 
 def run(invocation: Invocation) -> None:

@@ -20,6 +20,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.errors import RecipeError
 
 T = TypeVar("T")
+Record = dict[str, Json]
 
 _SURROGATES = re.compile("[\ud800-\udfff]+")
 
