@@ -5,22 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.flags import FlagSet
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.ranges import resolve
-from recipes.ctl.core.transport import CallError
 
 
 def run(invocation: Invocation) -> None:
     """Delete a key or a range."""
     request = delete_request(invocation.args, invocation.flags)
     invocation.check_namespace(request.key, request.range_end)
-    client = invocation.client()
-    try:
-        response = client.call("KV/DeleteRange", request, rpc_pb2.DeleteRangeResponse, invocation.timeout)
-    except CallError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
+    response = invocation.call("KV/DeleteRange", request, rpc_pb2.DeleteRangeResponse)
     invocation.printer().delete(response)
 
 

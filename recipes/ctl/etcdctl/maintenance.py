@@ -8,35 +8,31 @@ from kvserver.proto import rpc_pb2
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.gotext import format_duration, parse_int
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.core.transport import CallError, Client
+from recipes.ctl.core.transport import CallError
 from recipes.ctl.etcdctl.endpoint import cluster_endpoints
 
 
 def list_alarms(invocation: Invocation) -> None:
     """Print the active alarms."""
     invocation.expect_words(0, "alarm list command accepts no arguments")
-    invocation.printer().alarm(_alarm(invocation, invocation.client(), rpc_pb2.AlarmRequest()))
+    invocation.printer().alarm(_alarm(invocation, rpc_pb2.AlarmRequest()))
 
 
 def disarm_alarms(invocation: Invocation) -> None:
     """Disarm all alarms and print them."""
     invocation.expect_words(0, "alarm disarm command accepts no arguments")
-    client = invocation.client()
-    raised = _alarm(invocation, client, rpc_pb2.AlarmRequest())
+    raised = _alarm(invocation, rpc_pb2.AlarmRequest())
     cleared = rpc_pb2.AlarmResponse(header=raised.header)
     for member in raised.alarms:
         request = rpc_pb2.AlarmRequest(
             action=rpc_pb2.AlarmRequest.DEACTIVATE, memberID=member.memberID, alarm=member.alarm
         )
-        cleared.alarms.extend(_alarm(invocation, client, request).alarms)
+        cleared.alarms.extend(_alarm(invocation, request).alarms)
     invocation.printer().alarm(cleared)
 
 
-def _alarm(invocation: Invocation, client: Client, request: rpc_pb2.AlarmRequest) -> rpc_pb2.AlarmResponse:
-    try:
-        return client.call("Maintenance/Alarm", request, rpc_pb2.AlarmResponse, invocation.timeout)
-    except CallError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
+def _alarm(invocation: Invocation, request: rpc_pb2.AlarmRequest) -> rpc_pb2.AlarmResponse:
+    return invocation.call("Maintenance/Alarm", request, rpc_pb2.AlarmResponse)
 
 
 def compact(invocation: Invocation) -> None:
@@ -47,11 +43,7 @@ def compact(invocation: Invocation) -> None:
     except ValueError as error:
         raise CommandError(EXIT_ERROR, str(error)) from None
     request = rpc_pb2.CompactionRequest(revision=revision, physical=invocation.flags.on("physical"))
-    client = invocation.client()
-    try:
-        client.call("KV/Compact", request, rpc_pb2.CompactionResponse, invocation.timeout)
-    except CallError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
+    invocation.call("KV/Compact", request, rpc_pb2.CompactionResponse)
     invocation.line(f"compacted revision {revision}")
 
 
@@ -115,11 +107,7 @@ def _downgrade(
     invocation: Invocation, action: rpc_pb2.DowngradeRequest.DowngradeAction.ValueType, version: str
 ) -> None:
     request = rpc_pb2.DowngradeRequest(action=action, version=version)
-    client = invocation.client()
-    try:
-        response = client.call("Maintenance/Downgrade", request, rpc_pb2.DowngradeResponse, invocation.timeout)
-    except CallError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
+    response = invocation.call("Maintenance/Downgrade", request, rpc_pb2.DowngradeResponse)
     invocation.printer().downgrade(invocation.command.name, response)
 
 

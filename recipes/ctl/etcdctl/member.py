@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
-from google.protobuf.message import Message
-
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
@@ -17,18 +13,8 @@ from recipes.ctl.core.printers.rows import MEMBER_HEADER, member_rows
 from recipes.ctl.core.printers.table import TablePrinter
 from recipes.ctl.core.transport import CallError
 
-Response = TypeVar("Response", bound=Message)
-
-
 REPORT_TIMEOUT_SECONDS = 0.5
 """Timeout for fetching the cluster's report after a failed call."""
-
-
-def _call(invocation: Invocation, method: str, request: Message, response_type: type[Response]) -> Response:
-    try:
-        return invocation.client().call(f"Cluster/{method}", request, response_type, invocation.timeout)
-    except CallError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
 
 
 def list_members(invocation: Invocation) -> None:
@@ -57,7 +43,7 @@ def add(invocation: Invocation) -> None:
     if not urls:
         raise bad_args("member peer urls not provided")
     request = rpc_pb2.MemberAddRequest(peerURLs=urls.split(","), isLearner=invocation.flags.on("learner"))
-    response = _call(invocation, "MemberAdd", request, rpc_pb2.MemberAddResponse)
+    response = invocation.call("Cluster/MemberAdd", request, rpc_pb2.MemberAddResponse)
     printer = invocation.printer()
     printer.member_add(response)
     if printer.name != "simple":
@@ -78,7 +64,7 @@ def remove(invocation: Invocation) -> None:
     """Remove a member."""
     member_id = _member_id(invocation)
     request = rpc_pb2.MemberRemoveRequest(ID=member_id)
-    response = _call(invocation, "MemberRemove", request, rpc_pb2.MemberRemoveResponse)
+    response = invocation.call("Cluster/MemberRemove", request, rpc_pb2.MemberRemoveResponse)
     invocation.printer().member_change(f"Member {member_id:16x} removed from", response)
 
 
@@ -89,7 +75,7 @@ def update(invocation: Invocation) -> None:
     if not urls:
         raise bad_args("member peer urls not provided")
     request = rpc_pb2.MemberUpdateRequest(ID=member_id, peerURLs=urls.split(","))
-    response = _call(invocation, "MemberUpdate", request, rpc_pb2.MemberUpdateResponse)
+    response = invocation.call("Cluster/MemberUpdate", request, rpc_pb2.MemberUpdateResponse)
     invocation.printer().member_change(f"Member {member_id:16x} updated in", response)
 
 
@@ -97,7 +83,7 @@ def promote(invocation: Invocation) -> None:
     """Promote a learner to a voting member."""
     member_id = _member_id(invocation)
     request = rpc_pb2.MemberPromoteRequest(ID=member_id)
-    response = _call(invocation, "MemberPromote", request, rpc_pb2.MemberPromoteResponse)
+    response = invocation.call("Cluster/MemberPromote", request, rpc_pb2.MemberPromoteResponse)
     invocation.printer().member_change(f"Member {member_id:16x} promoted in", response)
 
 

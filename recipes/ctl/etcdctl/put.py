@@ -11,7 +11,6 @@ from recipes.ctl.core.flags import FlagSet
 from recipes.ctl.core.gotext import parse_int
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.settings import request_bytes_max
-from recipes.ctl.core.transport import CallError
 
 _NO_VALUE = "put command needs 1 argument and input from stdin or 2 arguments"
 
@@ -20,11 +19,7 @@ def run(invocation: Invocation) -> None:
     """Write a key."""
     request = put_request(invocation.args, invocation.flags, lambda: _stdin_value(invocation))
     invocation.check_namespace(request.key)
-    client = invocation.client()
-    try:
-        response = client.call("KV/Put", request, rpc_pb2.PutResponse, invocation.timeout)
-    except CallError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
+    response = invocation.call("KV/Put", request, rpc_pb2.PutResponse)
     invocation.printer().put(response)
 
 

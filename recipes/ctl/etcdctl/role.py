@@ -8,13 +8,12 @@ from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.flags import FlagSet
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.ranges import resolve
-from recipes.ctl.etcdctl.auth import call
 
 
 def add(invocation: Invocation) -> None:
     """Create a role."""
     name = _name(invocation, "add")
-    response = call(invocation, "RoleAdd", rpc_pb2.AuthRoleAddRequest(name=name), rpc_pb2.AuthRoleAddResponse)
+    response = invocation.call("Auth/RoleAdd", rpc_pb2.AuthRoleAddRequest(name=name), rpc_pb2.AuthRoleAddResponse)
     invocation.printer().confirm(f"Role {readable(name)} created", response)
 
 
@@ -22,21 +21,21 @@ def delete(invocation: Invocation) -> None:
     """Remove a role."""
     name = _name(invocation, "delete")
     request = rpc_pb2.AuthRoleDeleteRequest(role=name)
-    response = call(invocation, "RoleDelete", request, rpc_pb2.AuthRoleDeleteResponse)
+    response = invocation.call("Auth/RoleDelete", request, rpc_pb2.AuthRoleDeleteResponse)
     invocation.printer().confirm(f"Role {readable(name)} deleted", response)
 
 
 def get(invocation: Invocation) -> None:
     """Show a role's permissions."""
     name = _name(invocation, "get")
-    response = call(invocation, "RoleGet", rpc_pb2.AuthRoleGetRequest(role=name), rpc_pb2.AuthRoleGetResponse)
+    response = invocation.call("Auth/RoleGet", rpc_pb2.AuthRoleGetRequest(role=name), rpc_pb2.AuthRoleGetResponse)
     invocation.printer().role_get(name, response)
 
 
 def list_roles(invocation: Invocation) -> None:
     """Print the roles."""
     invocation.expect_words(0, "role list command requires no arguments")
-    response = call(invocation, "RoleList", rpc_pb2.AuthRoleListRequest(), rpc_pb2.AuthRoleListResponse)
+    response = invocation.call("Auth/RoleList", rpc_pb2.AuthRoleListRequest(), rpc_pb2.AuthRoleListResponse)
     invocation.printer().role_list(response)
 
 
@@ -51,7 +50,7 @@ def grant_permission(invocation: Invocation) -> None:
     key, end = permission_range(invocation.args[2:], invocation.flags)
     permission = auth_pb2.Permission(permType=auth_pb2.Permission.Type.Value(kind.upper()), key=key, range_end=end)
     request = rpc_pb2.AuthRoleGrantPermissionRequest(name=role, perm=permission)
-    response = call(invocation, "RoleGrantPermission", request, rpc_pb2.AuthRoleGrantPermissionResponse)
+    response = invocation.call("Auth/RoleGrantPermission", request, rpc_pb2.AuthRoleGrantPermissionResponse)
     invocation.printer().confirm(f"Role {readable(role)} updated", response)
 
 
@@ -62,7 +61,7 @@ def revoke_permission(invocation: Invocation) -> None:
     role = invocation.words[0]
     key, end = permission_range(invocation.args[1:], invocation.flags)
     request = rpc_pb2.AuthRoleRevokePermissionRequest(role=role, key=key, range_end=end)
-    response = call(invocation, "RoleRevokePermission", request, rpc_pb2.AuthRoleRevokePermissionResponse)
+    response = invocation.call("Auth/RoleRevokePermission", request, rpc_pb2.AuthRoleRevokePermissionResponse)
     invocation.printer().role_revoke_permission(role, key, end, response)
 
 
@@ -102,7 +101,7 @@ def grant_recipe(invocation: Invocation) -> None:
         kind = auth_pb2.Permission.Type.Value(one.access.upper())
         permission = auth_pb2.Permission(permType=kind, key=one.key, range_end=one.range_end)
         request = rpc_pb2.AuthRoleGrantPermissionRequest(name=role, perm=permission)
-        response = call(invocation, "RoleGrantPermission", request, rpc_pb2.AuthRoleGrantPermissionResponse)
+        response = invocation.call("Auth/RoleGrantPermission", request, rpc_pb2.AuthRoleGrantPermissionResponse)
     invocation.printer().confirm(f"Role {readable(role)} updated", response)
     if recipe == "config" and name.endswith("/"):
         invocation.eprint(

@@ -11,7 +11,6 @@ from recipes.ctl.command_tree import del_command, get_command, put_command
 from recipes.ctl.core.commands import Command, UnknownCommandError
 from recipes.ctl.core.exit_codes import (
     EXIT_BAD_CONNECTION,
-    EXIT_ERROR,
     EXIT_INVALID_INPUT,
     CommandError,
 )
@@ -20,7 +19,6 @@ from recipes.ctl.core.gotext import parse_int, quote
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.settings import request_bytes_max
 from recipes.ctl.core.tokenizer import scan_comparison, split_words
-from recipes.ctl.core.transport import CallError
 from recipes.ctl.etcdctl.delete import delete_request
 from recipes.ctl.etcdctl.get import range_request
 from recipes.ctl.etcdctl.put import put_request
@@ -47,7 +45,8 @@ _TARGETS = {
 def run(invocation: Invocation) -> None:
     """Read a txn and run it."""
     invocation.expect_words(0, "txn command does not accept argument")
-    client = invocation.client()
+    # Report invalid settings or a failed login before reading the input.
+    invocation.client()
     request = rpc_pb2.TxnRequest()
     _prompt(invocation, "compares:")
     script = _Script(invocation)
@@ -63,10 +62,7 @@ def run(invocation: Invocation) -> None:
     operands = [getattr(one, str(one.WhichOneof("request"))) for one in (*request.success, *request.failure)]
     for one in (*request.compare, *operands):
         invocation.check_namespace(one.key, getattr(one, "range_end", b""))
-    try:
-        response = client.call("KV/Txn", request, rpc_pb2.TxnResponse, invocation.timeout)
-    except CallError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
+    response = invocation.call("KV/Txn", request, rpc_pb2.TxnResponse)
     invocation.printer().txn(response)
 
 

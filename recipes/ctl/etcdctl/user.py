@@ -7,7 +7,6 @@ from kvserver.system.bounded_input import read_line
 from kvserver.system.textfile import readable
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.etcdctl.auth import call
 
 
 def add(invocation: Invocation) -> None:
@@ -28,7 +27,7 @@ def add(invocation: Invocation) -> None:
     request = rpc_pb2.AuthUserAddRequest(
         name=name, password=password, options=auth_pb2.UserAddOptions(no_password=flags.on("no-password"))
     )
-    response = call(invocation, "UserAdd", request, rpc_pb2.AuthUserAddResponse)
+    response = invocation.call("Auth/UserAdd", request, rpc_pb2.AuthUserAddResponse)
     invocation.printer().confirm(f"User {readable(name)} created", response)
 
 
@@ -36,14 +35,14 @@ def delete(invocation: Invocation) -> None:
     """Remove a user."""
     (name,) = invocation.expect_words(1, "user delete command requires user name as its argument")
     request = rpc_pb2.AuthUserDeleteRequest(name=name)
-    response = call(invocation, "UserDelete", request, rpc_pb2.AuthUserDeleteResponse)
+    response = invocation.call("Auth/UserDelete", request, rpc_pb2.AuthUserDeleteResponse)
     invocation.printer().confirm(f"User {readable(name)} deleted", response)
 
 
 def get(invocation: Invocation) -> None:
     """Show a user's roles."""
     (name,) = invocation.expect_words(1, "user get command requires user name as its argument")
-    response = call(invocation, "UserGet", rpc_pb2.AuthUserGetRequest(name=name), rpc_pb2.AuthUserGetResponse)
+    response = invocation.call("Auth/UserGet", rpc_pb2.AuthUserGetRequest(name=name), rpc_pb2.AuthUserGetResponse)
     if not invocation.flags.on("detail"):
         invocation.printer().user_get(name, response)
         return
@@ -51,13 +50,13 @@ def get(invocation: Invocation) -> None:
     for role in response.roles:
         invocation.line("")
         request = rpc_pb2.AuthRoleGetRequest(role=role)
-        invocation.printer().role_get(role, call(invocation, "RoleGet", request, rpc_pb2.AuthRoleGetResponse))
+        invocation.printer().role_get(role, invocation.call("Auth/RoleGet", request, rpc_pb2.AuthRoleGetResponse))
 
 
 def list_users(invocation: Invocation) -> None:
     """Print the users."""
     invocation.expect_words(0, "user list command requires no arguments")
-    response = call(invocation, "UserList", rpc_pb2.AuthUserListRequest(), rpc_pb2.AuthUserListResponse)
+    response = invocation.call("Auth/UserList", rpc_pb2.AuthUserListRequest(), rpc_pb2.AuthUserListResponse)
     invocation.printer().user_list(response)
 
 
@@ -65,7 +64,7 @@ def change_password(invocation: Invocation) -> None:
     """Change a user's password."""
     (name,) = invocation.expect_words(1, "user passwd command requires user name as its argument")
     request = rpc_pb2.AuthUserChangePasswordRequest(name=name, password=_read_password(invocation, name))
-    response = call(invocation, "UserChangePassword", request, rpc_pb2.AuthUserChangePasswordResponse)
+    response = invocation.call("Auth/UserChangePassword", request, rpc_pb2.AuthUserChangePasswordResponse)
     invocation.printer().confirm("Password updated", response)
 
 
@@ -73,7 +72,7 @@ def grant_role(invocation: Invocation) -> None:
     """Grant a role to a user."""
     user, role = invocation.expect_words(2, "user grant command requires user name and role name as its argument")
     request = rpc_pb2.AuthUserGrantRoleRequest(user=user, role=role)
-    response = call(invocation, "UserGrantRole", request, rpc_pb2.AuthUserGrantRoleResponse)
+    response = invocation.call("Auth/UserGrantRole", request, rpc_pb2.AuthUserGrantRoleResponse)
     invocation.printer().confirm(f"Role {readable(role)} is granted to user {readable(user)}", response)
 
 
@@ -81,7 +80,7 @@ def revoke_role(invocation: Invocation) -> None:
     """Revoke a role from a user."""
     user, role = invocation.expect_words(2, "user revoke-role requires user name and role name as its argument")
     request = rpc_pb2.AuthUserRevokeRoleRequest(name=user, role=role)
-    response = call(invocation, "UserRevokeRole", request, rpc_pb2.AuthUserRevokeRoleResponse)
+    response = invocation.call("Auth/UserRevokeRole", request, rpc_pb2.AuthUserRevokeRoleResponse)
     invocation.printer().confirm(f"Role {readable(role)} is revoked from user {readable(user)}", response)
 
 
