@@ -41,8 +41,7 @@ def svc(endpoint, namespace, monkeypatch):
 @pytest.fixture
 def no_early_checks(monkeypatch):
     """Remove the random head start by which a few publishers check retention with their first message."""
-    monkeypatch.setattr(retention, "random", SimpleNamespace(randrange=lambda end: 0))
-    monkeypatch.setattr(retention, "random", SimpleNamespace(random=lambda: 0))
+    monkeypatch.setattr(retention, "random", SimpleNamespace(randrange=lambda end: 0, random=lambda: 0))
 
 
 async def store_handled(kv: Client, value: bytes) -> None:
