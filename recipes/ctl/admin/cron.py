@@ -6,7 +6,15 @@ from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
-from recipes.ctl.core.application import Record, connected, is_table_on_terminal, one_name, print_json, show
+from recipes.ctl.core.application import (
+    Record,
+    connected,
+    is_table_on_terminal,
+    one_name,
+    print_json,
+    print_outcome,
+    show,
+)
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.cron.cron_jobs import read_cron_jobs, runs
@@ -68,8 +76,7 @@ def _print_runs(invocation: Invocation, job: str) -> None:
     if failed := next((one for one in found if one["traceback"]), None):
         invocation.line("")
         invocation.line(f"The run of {failed['time']} failed:")
-        for line in str(failed["traceback"]).split("\n"):
-            invocation.line(line)
+        invocation.lines(str(failed["traceback"]))
 
 
 def trigger_run(invocation: Invocation) -> None:
@@ -78,10 +85,7 @@ def trigger_run(invocation: Invocation) -> None:
     if not job:
         raise bad_args(f"expected one job name: {invocation.command.use_line}")
     triggered = connected(invocation, lambda client: trigger(client, job, invocation.timeout))
-    if invocation.printer().name == "json":
-        print_json(invocation, {"job": job, **triggered._asdict()})
-    else:
-        invocation.line(triggered.message)
+    print_outcome(invocation, triggered.message, {"job": job, **triggered._asdict()})
 
 
 def delete(invocation: Invocation) -> None:

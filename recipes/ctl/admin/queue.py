@@ -14,7 +14,7 @@ from recipes._runtime.kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed, warn_of_unknown_queue
-from recipes.ctl.core.application import Record, connected, one_name, print_json, show
+from recipes.ctl.core.application import Record, connected, one_name, print_outcome, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.inventory.alerts.queue_causes import causes, last_error
@@ -97,10 +97,7 @@ def delete(invocation: Invocation) -> None:
     count = connected(invocation, lambda client: discard_dead(QueueStore(client, name)))
     if not count:
         warn_of_unknown_queue(invocation, name)
-    if invocation.printer().name == "json":
-        print_json(invocation, {"queue": name, "discarded": count})
-    else:
-        invocation.line(f"{name}: {many(count, 'dead letter')} discarded")
+    print_outcome(invocation, f"{name}: {many(count, 'dead letter')} discarded", {"queue": name, "discarded": count})
 
 
 def _row(name: str, state: QueueState, results: TaskResults, *, is_terminal: bool) -> Record:

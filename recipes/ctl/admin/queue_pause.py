@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.ctl.admin.namespaces import warn_of_unknown_queue
-from recipes.ctl.core.application import connected, print_json
+from recipes.ctl.core.application import connected, print_outcome
 from recipes.ctl.core.invocation import Invocation
 from recipes.jobs.queue.pause import pause_queue, resume_queue
 from recipes.jobs.queue.store import QueueStore
@@ -34,10 +34,7 @@ def resume(invocation: Invocation) -> None:
 
 
 def _report(invocation: Invocation, name: str, text: str, *, is_paused: bool, has_changed: bool) -> None:
-    if invocation.printer().name == "json":
-        print_json(invocation, {"queue": name, "paused": is_paused, "changed": has_changed})
-    else:
-        invocation.line(f"{name}: {text}")
+    print_outcome(invocation, f"{name}: {text}", {"queue": name, "paused": is_paused, "changed": has_changed})
 
 
 def _queue_name(invocation: Invocation) -> str:

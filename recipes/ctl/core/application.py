@@ -99,6 +99,14 @@ def print_json(invocation: Invocation, value: object) -> None:
     invocation.line(orjson.dumps(_unicode(value)))
 
 
+def print_outcome(invocation: Invocation, text: str, fields: Mapping[str, object]) -> None:
+    """Print what a command has done: ``fields`` in the JSON format, and ``text`` in any other."""
+    if invocation.printer().name == "json":
+        print_json(invocation, fields)
+    else:
+        invocation.line(text)
+
+
 def one_name(invocation: Invocation, what: str) -> str | None:
     """Return the only argument, or None if there is none.
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from recipes._runtime.arguments import whole_number
 from recipes.client.client import Client
-from recipes.ctl.core.application import connected, print_json
+from recipes.ctl.core.application import connected, print_outcome
 from recipes.ctl.core.arguments import pairs_of, seconds_of
 from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
@@ -90,7 +90,4 @@ def _send_and_print(invocation: Invocation, field: str, send: Callable[[Client],
             ) from None
 
     result = connected(invocation, attempt)
-    if invocation.printer().name == "json":
-        print_json(invocation, {field: result})
-    else:
-        invocation.line(str(result))
+    print_outcome(invocation, str(result), {field: result})
