@@ -22,7 +22,7 @@ from recipes._runtime.environment import embedded_data_dir
 from recipes.client.embedded.directory import has_store, require_store
 from recipes.client.embedded.sockets import connect
 from recipes.client.embedded.user import POLL_SECONDS
-from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, as_command_error, bad_args
 from recipes.ctl.core.invocation import Invocation
 
 _PEER_CREDENTIALS = struct.Struct("iII")
@@ -32,12 +32,10 @@ def status(invocation: Invocation) -> None:
     """Print the directory, and the state of its server."""
     files = _files(invocation)
     fields: dict[str, str | int | bool] = {"directory": files.data_dir}
-    try:
+    with as_command_error(EXIT_ERROR, OSError):
         require_store(files.data_dir)
         fields |= _server(files, invocation.timeout)
         fields["in_use"] = _is_locked(files.users_lock)
-    except OSError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
     fields["log"] = files.log
     if invocation.flags.text("write-out") == "json":
         invocation.line(json.dumps(fields))
@@ -50,7 +48,7 @@ def status(invocation: Invocation) -> None:
 def stop(invocation: Invocation) -> None:
     """Stop the running server, and wait until it has exited."""
     files = _files(invocation)
-    try:
+    with as_command_error(EXIT_ERROR, OSError):
         if not _is_locked(files.server_lock):
             if not has_store(files):
                 require_store(files.data_dir)
@@ -58,8 +56,6 @@ def stop(invocation: Invocation) -> None:
             return
         _stop(files)
         is_in_use = _is_locked(files.users_lock)
-    except OSError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
     invocation.line(f"Stopped the server for {files.data_dir}")
     if is_in_use:
         invocation.eprint("Warning: clients are still running, and start the next server when they need it")

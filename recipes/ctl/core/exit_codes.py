@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 EXIT_SUCCESS = 0
 EXIT_ERROR = 1
 EXIT_BAD_CONNECTION = 2
@@ -34,3 +37,12 @@ class CommandError(Exception):
 def bad_args(text: str, *more: str) -> CommandError:
     """Return the error for invalid arguments."""
     return CommandError(EXIT_BAD_ARGS, text, *more)
+
+
+@contextmanager
+def as_command_error(code: int, *kinds: type[Exception]) -> Iterator[None]:
+    """Turn an error of one of these kinds into a ``CommandError`` with the same message."""
+    try:
+        yield
+    except kinds as error:
+        raise CommandError(code, str(error)) from None

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exit_codes import EXIT_BAD_FEATURE, EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_BAD_FEATURE, EXIT_ERROR, CommandError, as_command_error, bad_args
 from recipes.ctl.core.flags import FlagSet, linearizable
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.ranges import resolve
@@ -33,13 +33,11 @@ def run(invocation: Invocation) -> None:
     request = range_request(invocation.args, flags)
     invocation.check_namespace(request.key, request.range_end)
     client = invocation.client()
-    try:
+    with as_command_error(EXIT_ERROR, CallError):
         if flags.on("stream"):
             response = _streamed(client, request, invocation.timeout)
         else:
             response = client.call("KV/Range", request, rpc_pb2.RangeResponse, invocation.timeout)
-    except CallError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
     print_range(invocation, response)
 
 

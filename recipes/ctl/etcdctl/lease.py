@@ -8,7 +8,7 @@ import sys
 import time
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, as_command_error, bad_args
 from recipes.ctl.core.gotext import parse_int
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CallError, Client
@@ -56,22 +56,18 @@ def time_to_live(invocation: Invocation) -> None:
     keys = invocation.flags.on("keys")
     client = invocation.client()
     request = rpc_pb2.LeaseTimeToLiveRequest(ID=_lease_id(invocation.words[0]), keys=keys)
-    try:
+    with as_command_error(EXIT_BAD_CONNECTION, CallError):
         response = client.call("Lease/LeaseTimeToLive", request, rpc_pb2.LeaseTimeToLiveResponse, invocation.timeout)
-    except CallError as error:
-        raise CommandError(EXIT_BAD_CONNECTION, str(error)) from None
     invocation.printer().lease_time_to_live(response, keys)
 
 
 def list_leases(invocation: Invocation) -> None:
     """Show all leases."""
     client = invocation.client()
-    try:
+    with as_command_error(EXIT_BAD_CONNECTION, CallError):
         response = client.call(
             "Lease/LeaseLeases", rpc_pb2.LeaseLeasesRequest(), rpc_pb2.LeaseLeasesResponse, invocation.timeout
         )
-    except CallError as error:
-        raise CommandError(EXIT_BAD_CONNECTION, str(error)) from None
     invocation.printer().leases(response)
 
 
@@ -113,11 +109,9 @@ def renew(client: Client, lease_id: int, deadline: float | None) -> rpc_pb2.Leas
     Raises:
         CommandError: The server rejected the renewal.
     """
-    try:
+    with as_command_error(EXIT_BAD_CONNECTION, CallError):
         while (message := _try_renewal(client, lease_id, deadline)) is None:
             client.backoff(deadline)
-    except CallError as error:
-        raise CommandError(EXIT_BAD_CONNECTION, str(error)) from None
     return rpc_pb2.LeaseKeepAliveResponse.FromString(message)
 
 

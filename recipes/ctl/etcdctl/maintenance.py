@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_BAD_ARGS, EXIT_ERROR, CommandError, as_command_error, bad_args
 from recipes.ctl.core.gotext import format_duration, parse_int
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CallError
@@ -38,10 +38,8 @@ def _alarm(invocation: Invocation, request: rpc_pb2.AlarmRequest) -> rpc_pb2.Ala
 def compact(invocation: Invocation) -> None:
     """Compact the history before a revision."""
     invocation.expect_words(1, "compaction command needs 1 argument")
-    try:
+    with as_command_error(EXIT_ERROR, ValueError):
         revision = parse_int(invocation.words[0])
-    except ValueError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
     request = rpc_pb2.CompactionRequest(revision=revision, physical=invocation.flags.on("physical"))
     invocation.call("KV/Compact", request, rpc_pb2.CompactionResponse)
     invocation.line(f"compacted revision {revision}")
@@ -114,10 +112,8 @@ def _downgrade(
 def move_leader(invocation: Invocation) -> None:
     """Find the leader among the endpoints and transfer its leadership."""
     invocation.expect_words(1, "move-leader command needs 1 argument")
-    try:
+    with as_command_error(EXIT_BAD_ARGS, ValueError):
         target = parse_int(invocation.words[0], 16, unsigned=True)
-    except ValueError as error:
-        raise bad_args(str(error)) from None
     client = invocation.client()
     for endpoint in client.endpoints:
         one = client.only(endpoint)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.system.textfile import readable
-from recipes.ctl.core.exit_codes import bad_args
+from recipes.ctl.core.exit_codes import EXIT_BAD_ARGS, as_command_error, bad_args
 from recipes.ctl.core.flags import FlagSet
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.ranges import resolve
@@ -93,10 +93,8 @@ def grant_recipe(invocation: Invocation) -> None:
     from recipes.ctl.inventory.permissions import permissions
 
     role, recipe, name = invocation.words
-    try:
+    with as_command_error(EXIT_BAD_ARGS, ValueError):
         needed = permissions(recipe, name, namespace=invocation.flags.text("namespace"))
-    except ValueError as error:
-        raise bad_args(str(error)) from None
     for one in needed:
         kind = auth_pb2.Permission.Type.Value(one.access.upper())
         permission = auth_pb2.Permission(permType=kind, key=one.key, range_end=one.range_end)

@@ -20,7 +20,7 @@ from kvserver.node.start.initial_snapshot import InitialSnapshot, counted, make_
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from kvserver.storage import OsFileSystem
-from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, as_command_error, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.printers.base import FileHash, FileStatus
 from recipes.ctl.core.progress import ProgressLine
@@ -118,7 +118,7 @@ def restore(invocation: Invocation) -> None:
     is_marked = flags.on("mark-compacted") if "mark-compacted" in flags.given else bump_by > 0
     if bump_by < 0 or is_marked != (bump_by > 0):
         raise bad_args("--mark-compacted required if --revision-bump > 0")
-    try:
+    with as_command_error(EXIT_ERROR, StartupError, ValueError):
         config = Config(
             name=flags.text("name"),
             data_dir=flags.text("data-dir"),
@@ -127,8 +127,6 @@ def restore(invocation: Invocation) -> None:
             initial_cluster_token=flags.text("initial-cluster-token"),
             initial_advertise_peer_urls=parse_urls(flags.text("initial-advertise-peer-urls")),
         )
-    except (StartupError, ValueError) as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
     progress = ProgressLine(invocation, "restored")
     exact = bump_by if "bump-revision" in flags.given else None
     snapshot = InitialSnapshot(path, exact, needs_digest=not flags.on("skip-hash-check"), progress=progress)

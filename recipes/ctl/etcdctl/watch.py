@@ -13,7 +13,15 @@ from kvserver.proto.conventions import prefix_end
 from kvserver.system.bounded_input import InputTooLargeError, read_line
 from recipes._runtime.environment import variables_of
 from recipes.ctl.command_tree import watch_command
-from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_INTERRUPTED, EXIT_INVALID_INPUT, CommandError, bad_args
+from recipes.ctl.core.exit_codes import (
+    EXIT_BAD_ARGS,
+    EXIT_ERROR,
+    EXIT_INTERRUPTED,
+    EXIT_INVALID_INPUT,
+    CommandError,
+    as_command_error,
+    bad_args,
+)
 from recipes.ctl.core.flags import FlagError, FlagSet
 from recipes.ctl.core.gotext import quote, raw
 from recipes.ctl.core.invocation import Invocation
@@ -43,10 +51,8 @@ def run(invocation: Invocation) -> None:
         return
     words, program = split_program(_after_name(invocation.arguments), invocation.words, environment, interactive=False)
     client = invocation.client()
-    try:
+    with as_command_error(EXIT_BAD_ARGS, ValueError):
         spec = WatchSpec(watch_request(words, invocation.flags), program)
-    except ValueError as error:
-        raise bad_args(str(error)) from None
     invocation.check_namespace(spec.request.key, spec.request.range_end)
     watcher = ResumingWatches(client)
     watch = watcher.add(spec.request)
@@ -204,10 +210,8 @@ def _interactive(invocation: Invocation, environment: list[str]) -> None:
         return not lines.empty() or any(watch.responses for watch, _ in watches)
 
     while True:
-        try:
+        with as_command_error(EXIT_ERROR, CallError):
             client.wait(something)
-        except CallError as error:
-            raise CommandError(EXIT_ERROR, str(error)) from None
         for watch, program in watches:
             _print(invocation, watch, program)
         if not lines.empty():
@@ -233,20 +237,16 @@ def _dispatch(invocation: Invocation, watcher: ResumingWatches, line: bytes, def
     if not words:
         invocation.eprint(f"Invalid command: {text} (watch and progress supported)")
     elif words[0] == "progress":
-        try:
+        with as_command_error(EXIT_ERROR, CallError):
             watcher.request_progress()
-        except CallError as error:
-            raise CommandError(EXIT_ERROR, str(error)) from None
     elif words[0] != "watch":
         invocation.eprint(f"Invalid command {text} (only support watch)")
     elif len(words) < 2 and not defaults:
         invocation.eprint(f"Invalid command {text} (command type or key is not provided)")
     else:
         flags = watch_command().flag_set()
-        try:
+        with as_command_error(EXIT_BAD_ARGS, FlagError):
             rest = flags.parse(words[1:])
-        except FlagError as error:
-            raise bad_args(str(error)) from None
         own, program = split_program(words[1:], rest, defaults, interactive=True)
         try:
             return WatchSpec(watch_request(own, flags), program)

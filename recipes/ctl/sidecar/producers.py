@@ -9,7 +9,7 @@ from recipes._runtime.arguments import whole_number
 from recipes.client.client import Client
 from recipes.ctl.core.application import connected, print_outcome
 from recipes.ctl.core.arguments import pairs_of, seconds_of
-from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, CommandError, as_command_error, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import OutcomeUnknownError, QueueFullError
 from recipes.jobs.queue.queue import Queue
@@ -25,12 +25,10 @@ def push(invocation: Invocation) -> None:
 
     async def send(client: Client) -> str:
         queue = Queue(client, name, max_items=whole_number("--max-items", flags.number("max-items"), least=0) or None)
-        try:
+        with as_command_error(EXIT_NOT_FREE, QueueFullError):
             return await queue.put(
                 value, priority=flags.number("priority"), delay=delay, id=_id(invocation), headers=headers
             )
-        except QueueFullError as error:
-            raise CommandError(EXIT_NOT_FREE, str(error)) from None
 
     _send_and_print(invocation, "id", send)
 
@@ -49,10 +47,8 @@ def publish(invocation: Invocation) -> None:
         size = whole_number("--keep-bytes", flags.number("keep-bytes"), least=0)
         topic = Topic(client, name, keep_messages=most or None, keep_bytes=size or None, keep_seconds=keep or None)
         key = flags.text("ordering-key") or None
-        try:
+        with as_command_error(EXIT_NOT_FREE, QueueFullError):
             return await topic.publish(value, key=key, id=_id(invocation), headers=headers)
-        except QueueFullError as error:
-            raise CommandError(EXIT_NOT_FREE, str(error)) from None
 
     _send_and_print(invocation, "offset", send)
 

@@ -13,7 +13,7 @@ from recipes._core.quantities import many
 from recipes.ctl.admin.plan.checks import make_plan
 from recipes.ctl.admin.plan.findings import Finding, Plan, listed
 from recipes.ctl.core.application import print_json
-from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, as_command_error, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.sidecar.inspected_service import inspected_service
 from recipes.ctl.sidecar.serve import connect_as_command
@@ -64,12 +64,10 @@ def _load(invocation: Invocation, target: str, inspection: ExitStack) -> BaseSer
         # Report the module's SystemExit as a usage error, because its exit code could be mistaken for the result of the
         # plan.
         raise bad_args(f"importing {module} raised {error!r}; name a module that only declares the service") from None
-    try:
+    with as_command_error(EXIT_ERROR, TypeError, ValueError):
         for declaration in service._runtime.declarations:
             if declaration.resolve is not None:
                 declaration.resolve()
-    except (TypeError, ValueError) as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
     return service
 
 
@@ -82,10 +80,8 @@ def _read_plan(invocation: Invocation, service: BaseService[Any], target: str) -
         async with runtime.client:
             return await make_plan(service, target, invocation.flags.text("renamed-from"))
 
-    try:
+    with as_command_error(EXIT_ERROR, RecipeError):
         return bridge.run(read()) if runtime.is_blocking else asyncio.run(read())
-    except RecipeError as error:
-        raise CommandError(EXIT_ERROR, str(error)) from None
 
 
 def _lines(service: str, plan: Plan) -> Iterator[str]:

@@ -13,7 +13,7 @@ from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.config.documents.alignment import unified_diff
-from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_INVALID_INPUT, CommandError
+from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_INVALID_INPUT, CommandError, as_command_error
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.sidecar.resolver import HostResolver
 from recipes.ctl.sidecar.serving import on_hangup, when_reachable
@@ -81,12 +81,10 @@ class FileUpdater:
         self._was_rejected = False
         self._needs_retry = False
         self._is_ready = False
-        try:
+        with as_command_error(EXIT_INVALID_INPUT, RenderError):
             self._renderers = {
                 target: FileRenderer(target, self._read, self._resolve, invocation.environ) for target in targets
             }
-        except RenderError as error:
-            raise CommandError(EXIT_INVALID_INPUT, str(error)) from None
 
     async def follow(self) -> None:
         """Write the files now, and again after changes, failures and SIGHUP, until cancelled.
