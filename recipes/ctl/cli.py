@@ -46,7 +46,7 @@ def main(
     arguments = list(sys.argv[1:] if argv is None else argv)
     try:
         from recipes._runtime.environment import absolute_endpoints
-        from recipes.ctl.core.invocation import system_environ, system_streams
+        from recipes.ctl.core.invocation import system_streams
         from recipes.ctl.dispatch import run
 
         # Update os.environ itself, because an application that kvctl imports, and its child processes, read the
@@ -55,7 +55,7 @@ def main(
             os.environ.update(absolute_endpoints(os.environ))
         own = system_streams() if stdin is None or stdout is None or stderr is None else (stdin, stdout, stderr)
         streams = (stdin or own[0], stdout or own[1], stderr or own[2])
-        code = run(arguments, streams, system_environ() if environ is None else environ)
+        code = run(arguments, streams, os.environ if environ is None else environ)
         streams[1].flush()
     except OSError as error:
         if not _is_broken_pipe(error):

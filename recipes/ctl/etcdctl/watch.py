@@ -76,10 +76,7 @@ def _environment(invocation: Invocation, name: str) -> str:
 
 def _after_name(arguments: list[str]) -> list[str]:
     """Return the part of the command line after ``watch``."""
-    for index, argument in enumerate(arguments):
-        if argument == "watch":
-            return arguments[index + 1 :]
-    return arguments
+    return arguments[arguments.index("watch") + 1 :] if "watch" in arguments else arguments
 
 
 def split_program(

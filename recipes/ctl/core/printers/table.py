@@ -28,7 +28,7 @@ class TablePrinter(Printer):
             self.write("│" + "│".join(f" {cell} " for cell in cells) + "│")
 
         rule("┌", "┬", "┐")
-        row(_centre(title, width) for title, width in zip(titles, widths, strict=True))
+        row(f"{title:^{width}}" for title, width in zip(titles, widths, strict=True))
         if lines:
             rule("├", "┼", "┤")
         for line in lines:
@@ -52,8 +52,3 @@ class TablePrinter(Printer):
 
     def file_hash(self, hashed: FileHash) -> None:
         self.table(rows.FILE_HASH_HEADER, [list(map(str, hashed))])
-
-
-def _centre(text: str, width: int) -> str:
-    left = (width - len(text)) // 2
-    return " " * left + text + " " * (width - len(text) - left)
