@@ -203,31 +203,6 @@ $ kvctl topics consume orders --group billing -- ./bill
 {_RULES}"""
 
 
-def _queue_job_commands() -> tuple[Command, ...]:
-    return (
-        Command(
-            "jobs [queue] [id]",
-            "Lists a queue's jobs, or shows one with its traceback",
-            "recipes.ctl.admin.queue_jobs:jobs",
-            flags=(
-                Flag("state", "", "only jobs in this state: running, queued, delayed or dead"),
-                Flag("id", "", "show the job with this ID, from whichever queue has it"),
-                Flag("limit", 50, "maximum number of jobs"),
-                Flag("after", "", "continue after this cursor, from the previous page"),
-            ),
-            long=_JOBS_LONG,
-            bare_is_name=True,
-        ),
-        Command(
-            "cancel <queue> <id>",
-            "Cancels a waiting or running job",
-            "recipes.ctl.admin.queue_jobs:cancel",
-            long=_CANCEL_LONG,
-            bare_is_name=True,
-        ),
-    )
-
-
 def grant_recipe() -> Command:
     """Declare ``role grant-recipe``."""
     return Command(
@@ -300,7 +275,7 @@ def undelete_command(group: str) -> Command:
 def _delete(arguments: str, short: str, run: str, *flags: Flag) -> Command:
     """Declare the ``delete`` subcommand of a recipe."""
     force = Flag("force", False, "delete it even if consumers are running")
-    return Command(f"delete {arguments}", short, run, flags=(force, *flags), bare_is_name=True)
+    return Command(f"delete {arguments}", short, run, flags=(force, *flags))
 
 
 def recipe_commands() -> tuple[Command, ...]:
@@ -344,13 +319,11 @@ def recipe_commands() -> tuple[Command, ...]:
                     "Takes an instance out of rotation: it finishes its requests and gets no new ones",
                     "recipes.ctl.admin.services:drain",
                     long=_DRAIN_LONG,
-                    bare_is_name=True,
                 ),
                 Command(
                     "undrain <service> <instance>",
                     "Puts an instance back into rotation, even while it is stopped",
                     "recipes.ctl.admin.services:undrain",
-                    bare_is_name=True,
                 ),
             ),
             group=RECIPES,
@@ -381,6 +354,7 @@ def recipe_commands() -> tuple[Command, ...]:
                     "Force-releases a lock and prints its holder, which may still be running when the next one starts",
                     "recipes.ctl.admin.locks:release",
                     flags=(Flag("token", 0, "release only the holder with this fencing token (default: the oldest)"),),
+                    bare_is_name=False,
                 ),
             ),
             long=_LOCKS_LONG,
@@ -410,6 +384,7 @@ def recipe_commands() -> tuple[Command, ...]:
                         Flag("tracebacks", False, "also print the traceback of each dead letter"),
                         Flag("limit", 100, "maximum number of dead letters, or 0 for all"),
                     ),
+                    bare_is_name=False,
                 ),
                 Command(
                     "retry <topic> <group> [id...]",
@@ -418,26 +393,24 @@ def recipe_commands() -> tuple[Command, ...]:
                     flags=(
                         Flag("waiting", False, "instead, retry stuck keys now (all, unless keys or IDs are given)"),
                     ),
+                    bare_is_name=False,
                 ),
                 Command(
                     "pause <topic> <group>",
                     "Stops a consumer group from starting further messages, until it is resumed",
                     "recipes.ctl.admin.topics:pause",
                     long=_GROUP_PAUSE_LONG,
-                    bare_is_name=True,
                 ),
                 Command(
                     "resume <topic> <group>",
                     "Lets a paused consumer group continue",
                     "recipes.ctl.admin.topics:resume",
-                    bare_is_name=True,
                 ),
                 Command(
                     "skip <topic> <group> <id|offset>",
                     "Dead-letters one stuck message, so that the later messages of its key can proceed",
                     "recipes.ctl.admin.topics:skip",
                     long=_SKIP_LONG,
-                    bare_is_name=True,
                 ),
                 Command(
                     "seek <topic> <group> <oldest|newest|offset|time>",
@@ -445,7 +418,6 @@ def recipe_commands() -> tuple[Command, ...]:
                     "recipes.ctl.admin.topics:seek",
                     flags=(Flag("dry-run", False, "only print how many messages it would replay and skip"),),
                     long=_SEEK_LONG,
-                    bare_is_name=True,
                 ),
                 _delete(
                     "<topic>",
@@ -464,31 +436,28 @@ def recipe_commands() -> tuple[Command, ...]:
             shared=(_NAMESPACE,),
             children=(
                 *_queue_commands(),
-                *_queue_job_commands(),
                 Command(
                     "dead <queue>",
                     "Lists the dead letters of a work queue",
                     "recipes.ctl.admin.queue:run",
-                    bare_is_name=True,
                 ),
                 Command(
                     "retry <queue> [id...]",
                     "Requeues dead letters (all, unless IDs are given)",
                     "recipes.ctl.admin.queue:retry",
                     flags=(Flag("waiting", False, "instead, run the retries that wait for their backoff now"),),
+                    bare_is_name=False,
                 ),
                 Command(
                     "pause <queue>",
                     "Stops all consumers from starting items, until the queue is resumed",
                     "recipes.ctl.admin.queue_pause:pause",
                     long=_PAUSE_LONG,
-                    bare_is_name=True,
                 ),
                 Command(
                     "resume <queue>",
                     "Lets consumers start the items of a paused queue again",
                     "recipes.ctl.admin.queue_pause:resume",
-                    bare_is_name=True,
                 ),
                 _delete(
                     "<queue>",
@@ -529,7 +498,6 @@ def recipe_commands() -> tuple[Command, ...]:
                     "Runs a job once, now",
                     "recipes.ctl.admin.cron:trigger_run",
                     long=_TRIGGER_LONG,
-                    bare_is_name=True,
                 ),
                 _delete(
                     "<job>",
@@ -683,7 +651,6 @@ def _cron_run() -> Command:
             STOP_SIGNAL,
         ),
         long=_CRON_RUN_LONG,
-        bare_is_name=True,
     )
 
 
@@ -701,7 +668,6 @@ def _once_run() -> Command:
             STOP_SIGNAL,
         ),
         long=_ONCE_LONG,
-        bare_is_name=True,
     )
 
 
@@ -721,7 +687,7 @@ def _worker_flags(retry_delay: int) -> tuple[Flag, ...]:
 
 
 def _queue_commands() -> tuple[Command, ...]:
-    """Declare ``queue push`` and ``queue work``."""
+    """Declare ``queue push``, ``work``, ``jobs`` and ``cancel``."""
     return (
         Command(
             "push <queue> [item] (default: standard input)",
@@ -734,7 +700,6 @@ def _queue_commands() -> tuple[Command, ...]:
                 _HEADER,
                 _ID,
             ),
-            bare_is_name=True,
         ),
         Command(
             "work <queue> -- <program> [argument...]",
@@ -742,7 +707,24 @@ def _queue_commands() -> tuple[Command, ...]:
             "recipes.ctl.sidecar.consumers:work",
             flags=_worker_flags(5 * _SECOND),
             long=_QUEUE_WORK_LONG,
-            bare_is_name=True,
+        ),
+        Command(
+            "jobs [queue] [id]",
+            "Lists a queue's jobs, or shows one with its traceback",
+            "recipes.ctl.admin.queue_jobs:jobs",
+            flags=(
+                Flag("state", "", "only jobs in this state: running, queued, delayed or dead"),
+                Flag("id", "", "show the job with this ID, from whichever queue has it"),
+                Flag("limit", 50, "maximum number of jobs"),
+                Flag("after", "", "continue after this cursor, from the previous page"),
+            ),
+            long=_JOBS_LONG,
+        ),
+        Command(
+            "cancel <queue> <id>",
+            "Cancels a waiting or running job",
+            "recipes.ctl.admin.queue_jobs:cancel",
+            long=_CANCEL_LONG,
         ),
     )
 
@@ -762,7 +744,6 @@ def _topic_commands() -> tuple[Command, ...]:
                 _HEADER,
                 _ID,
             ),
-            bare_is_name=True,
         ),
         Command(
             "consume <topic> --group <group> -- <program> [argument...]",
@@ -775,6 +756,5 @@ def _topic_commands() -> tuple[Command, ...]:
                 *_worker_flags(_SECOND),
             ),
             long=_CONSUME_LONG,
-            bare_is_name=True,
         ),
     )

@@ -41,7 +41,7 @@ class Command:
         group: The heading under which help lists the command.
         groups: The headings for the subcommands, in order. Not needed if they are ungrouped.
         bare_is_name: If used without arguments or its own flags, treat the name as an argument of the parent: ``queue
-            work`` shows the queue "work".
+            work`` shows the queue "work". It is ignored if the parent has no handler.
     """
 
     __slots__ = (
@@ -71,7 +71,7 @@ class Command:
         children: Sequence[Command] = (),
         group: str = "",
         groups: Sequence[str] = (),
-        bare_is_name: bool = False,
+        bare_is_name: bool = True,
     ) -> None:
         self.bare_is_name = bare_is_name
         self.use = use
@@ -87,6 +87,7 @@ class Command:
         self.parent: Command | None = None
         for child in self.children:
             child.parent = self
+            child.bare_is_name &= bool(run)
 
     @property
     def path(self) -> str:
