@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvserver.proto import rpc_pb2
 from recipes.ctl.core.exit_codes import CommandError
 from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.printers.rows import format_bool
 
 
 def enable(invocation: Invocation) -> None:
@@ -33,4 +34,5 @@ def status(invocation: Invocation) -> None:
     """Print whether authentication is enabled."""
     invocation.expect_words(0, "auth status command does not accept any arguments")
     response = invocation.call("Auth/AuthStatus", rpc_pb2.AuthStatusRequest(), rpc_pb2.AuthStatusResponse)
-    invocation.printer().auth_status(response)
+    text = f"Authentication Status: {format_bool(response.enabled)}\nAuthRevision: {response.authRevision}"
+    invocation.printer().summary(text, response)

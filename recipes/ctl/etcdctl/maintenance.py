@@ -106,7 +106,8 @@ def _downgrade(
 ) -> None:
     request = rpc_pb2.DowngradeRequest(action=action, version=version)
     response = invocation.call("Maintenance/Downgrade", request, rpc_pb2.DowngradeResponse)
-    invocation.printer().downgrade(invocation.command.name, response)
+    text = f"Downgrade {invocation.command.name} success, cluster version {response.version}"
+    invocation.printer().summary(text, response)
 
 
 def move_leader(invocation: Invocation) -> None:
@@ -127,6 +128,6 @@ def move_leader(invocation: Invocation) -> None:
             raise CommandError(EXIT_ERROR, str(error)) from None
         finally:
             one.close()
-        invocation.printer().move_leader(status.leader, target, response)
+        invocation.printer().summary(f"Leadership transferred from {status.leader:x} to {target:x}", response)
         return
     raise bad_args(f"no leader endpoint given at [{' '.join(client.endpoints)}]")

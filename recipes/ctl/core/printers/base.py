@@ -89,6 +89,10 @@ class Printer:
         """Print the response to a change, which has only a header. The simple format prints ``text`` instead."""
         self.message(response)
 
+    def summary(self, text: str, response: Message) -> None:
+        """Like :meth:`confirm`, for a response that the fields format does not support."""
+        self.message(response)
+
     # The methods below print the results of key commands.
 
     def get(self, response: rpc_pb2.RangeResponse) -> None:
@@ -147,14 +151,6 @@ class Printer:
         """Print the members that remain after a change. The simple format prints ``text`` and the cluster's ID."""
         self.message(response)
 
-    def move_leader(self, leader: int, target: int, response: rpc_pb2.MoveLeaderResponse) -> None:
-        """Print that leadership was transferred."""
-        self.message(response)
-
-    def downgrade(self, action: str, response: rpc_pb2.DowngradeResponse) -> None:
-        """Print that a downgrade was validated, enabled or cancelled."""
-        self.message(response)
-
     def endpoint_health(self, healths: Sequence[Health]) -> None:
         """Print the health of endpoints. Has no generic rendering."""
         raise self.unsupported()
@@ -176,10 +172,6 @@ class Printer:
         raise self.unsupported()
 
     # The methods below print the results of authentication commands.
-
-    def auth_status(self, response: rpc_pb2.AuthStatusResponse) -> None:
-        """Print whether authentication is enabled."""
-        self.message(response)
 
     def user_get(self, user: str, response: rpc_pb2.AuthUserGetResponse) -> None:
         """Print a user's roles."""

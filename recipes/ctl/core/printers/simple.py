@@ -14,7 +14,7 @@ from kvserver.proto.conventions import prefix_end
 from kvserver.system.textfile import readable
 from recipes.ctl.core.gotext import format_duration
 from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, MemberResponse, Printer, Statuses
-from recipes.ctl.core.printers.rows import file_status_row, format_bool, hash_rows, member_rows, status_rows
+from recipes.ctl.core.printers.rows import file_status_row, hash_rows, member_rows, status_rows
 
 
 class SimplePrinter(Printer):
@@ -35,6 +35,9 @@ class SimplePrinter(Printer):
         return readable(keys).encode() if self._stdout.isatty() else keys
 
     def confirm(self, text: str, response: Message) -> None:
+        self.write(text)
+
+    def summary(self, text: str, response: Message) -> None:
         self.write(text)
 
     def get(self, response: rpc_pb2.RangeResponse) -> None:
@@ -111,12 +114,6 @@ class SimplePrinter(Printer):
     def member_change(self, text: str, response: MemberResponse) -> None:
         self.write(f"{text} cluster {response.header.cluster_id:16x}")
 
-    def move_leader(self, leader: int, target: int, response: rpc_pb2.MoveLeaderResponse) -> None:
-        self.write(f"Leadership transferred from {leader:x} to {target:x}")
-
-    def downgrade(self, action: str, response: rpc_pb2.DowngradeResponse) -> None:
-        self.write(f"Downgrade {action} success, cluster version {response.version}")
-
     def endpoint_health(self, healths: Sequence[Health]) -> None:
         for health in healths:
             if health.healthy:
@@ -136,10 +133,6 @@ class SimplePrinter(Printer):
 
     def file_hash(self, hashed: FileHash) -> None:
         self.write(", ".join(map(str, hashed)))
-
-    def auth_status(self, response: rpc_pb2.AuthStatusResponse) -> None:
-        self.write(f"Authentication Status: {format_bool(response.enabled)}")
-        self.write(f"AuthRevision: {response.authRevision}")
 
     def user_get(self, user: str, response: rpc_pb2.AuthUserGetResponse) -> None:
         self.write(f"User: {readable(user)}")
