@@ -18,7 +18,7 @@ def pause(invocation: Invocation) -> None:
         store = QueueStore(client, name)
         earlier = await pause_queue(store)
         text = "paused" if earlier is None else f"already {earlier.description}"
-        _report(invocation, name, text, is_paused=True, has_changed=earlier is None)
+        print_outcome(invocation, f"{name}: {text}", {"queue": name, "paused": True, "changed": earlier is None})
 
     warn_of_unknown_queue(invocation, name)
     connected(invocation, write)
@@ -30,11 +30,8 @@ def resume(invocation: Invocation) -> None:
     was_paused = connected(invocation, lambda client: resume_queue(QueueStore(client, name)))
     if not was_paused:
         warn_of_unknown_queue(invocation, name)
-    _report(invocation, name, "resumed" if was_paused else "was not paused", is_paused=False, has_changed=was_paused)
-
-
-def _report(invocation: Invocation, name: str, text: str, *, is_paused: bool, has_changed: bool) -> None:
-    print_outcome(invocation, f"{name}: {text}", {"queue": name, "paused": is_paused, "changed": has_changed})
+    text = "resumed" if was_paused else "was not paused"
+    print_outcome(invocation, f"{name}: {text}", {"queue": name, "paused": False, "changed": was_paused})
 
 
 def _queue_name(invocation: Invocation) -> str:
