@@ -38,8 +38,7 @@ class HealthWatch(StreamCall):
         try:
             request = HealthCheckRequest.FromString(message)
         except DecodeError as error:
-            rejection = decode_error(error, streaming=True)
-            self.stream.finish(rejection.code, rejection.message)
+            self.end(decode_error(error, streaming=True))
             return
         status = HealthCheckResponse.SERVICE_UNKNOWN if request.service else HealthCheckResponse.SERVING
         self.stream.send(HealthCheckResponse(status=status).SerializeToString())

@@ -61,9 +61,9 @@ class KeepAliveCall(StreamCall):
             self._outstanding += 1
             self._node.lease_keepalive(request, self._respond)
         except DecodeError as error:
-            self._fail(decode_error(error, streaming=True))
+            self.end(decode_error(error, streaming=True))
         except Exception:
-            self._fail(internal_error("LeaseKeepAlive"))
+            self.end(internal_error("LeaseKeepAlive"))
 
     def on_half_close(self) -> None:
         self._half_closed = True
@@ -73,14 +73,11 @@ class KeepAliveCall(StreamCall):
     def _respond(self, result: Result) -> None:
         self._outstanding -= 1
         if isinstance(result, KvError):
-            self._fail(result)
+            self.end(result)
         else:
             self.stream.send(whole(result))
             if self._half_closed and not self._outstanding:
                 self.stream.finish()
-
-    def _fail(self, error: KvError) -> None:
-        self.stream.finish(error.code, error.message)
 
 
 def methods(node: NodeService) -> dict[bytes, UnaryMethod | StreamMethod]:

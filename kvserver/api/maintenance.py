@@ -8,7 +8,6 @@ from functools import partial
 from kvserver.api.calls import read_call, unchecked
 from kvserver.api.streams import TaskCall, checked
 from kvserver.bbolt.buckets import STORAGE_VERSION
-from kvserver.node.core.transport import Done
 from kvserver.node.service import NodeService
 from kvserver.proto.rpc_pb2 import (
     AlarmRequest,
@@ -28,16 +27,11 @@ PREFIX = b"/etcdserverpb.Maintenance/"
 
 def methods(node: NodeService) -> dict[bytes, UnaryMethod | StreamMethod]:
     """Return the service's methods by path."""
-
-    def defragment(request: DefragmentRequest, done: Done) -> None:
-        # As in etcd, the response has no header.
-        node.defragment(request, lambda result: done(b"" if isinstance(result, bytes) else result))
-
     return {
         PREFIX + b"Alarm": UnaryMethod(read_call(node, "Alarm", AlarmRequest.FromString, unchecked, node.alarm)),
         PREFIX + b"Status": UnaryMethod(read_call(node, "Status", StatusRequest.FromString, unchecked, node.status)),
         PREFIX + b"Defragment": UnaryMethod(
-            read_call(node, "Defragment", DefragmentRequest.FromString, unchecked, defragment)
+            read_call(node, "Defragment", DefragmentRequest.FromString, unchecked, node.defragment)
         ),
         PREFIX + b"Hash": UnaryMethod(read_call(node, "Hash", HashRequest.FromString, unchecked, node.hash)),
         PREFIX + b"HashKV": UnaryMethod(read_call(node, "HashKV", HashKVRequest.FromString, unchecked, node.hash_kv)),
