@@ -67,7 +67,7 @@ class Compare:
         if isinstance(self.operand, bytes):
             compare.value = self.operand
         else:
-            target._set_operand(compare, self.operand)
+            setattr(compare, target._OPERAND_FIELD, self.operand)
         return compare
 
     def __bool__(self) -> bool:
@@ -83,13 +83,11 @@ class _Target:
     __slots__ = ("key", "prefix")
 
     TARGET: ClassVar[rpc_pb2.Compare.CompareTarget.ValueType]
+    _OPERAND_FIELD: ClassVar[str]
 
     def __init__(self, key: str | bytes, *, prefix: bool = False) -> None:
         self.key = key
         self.prefix = prefix
-
-    def _set_operand(self, compare: rpc_pb2.Compare, operand: int) -> None:
-        raise NotImplementedError
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.key!r}{', prefix=True' if self.prefix else ''})"
@@ -123,9 +121,7 @@ class Version(_IntTarget):
 
     __slots__ = ()
     TARGET = rpc_pb2.Compare.VERSION
-
-    def _set_operand(self, compare: rpc_pb2.Compare, operand: int) -> None:
-        compare.version = operand
+    _OPERAND_FIELD = "version"
 
 
 class CreateRevision(_IntTarget):
@@ -133,9 +129,7 @@ class CreateRevision(_IntTarget):
 
     __slots__ = ()
     TARGET = rpc_pb2.Compare.CREATE
-
-    def _set_operand(self, compare: rpc_pb2.Compare, operand: int) -> None:
-        compare.create_revision = operand
+    _OPERAND_FIELD = "create_revision"
 
 
 class ModRevision(_IntTarget):
@@ -143,9 +137,7 @@ class ModRevision(_IntTarget):
 
     __slots__ = ()
     TARGET = rpc_pb2.Compare.MOD
-
-    def _set_operand(self, compare: rpc_pb2.Compare, operand: int) -> None:
-        compare.mod_revision = operand
+    _OPERAND_FIELD = "mod_revision"
 
 
 class Lease(_IntTarget):
@@ -153,9 +145,7 @@ class Lease(_IntTarget):
 
     __slots__ = ()
     TARGET = rpc_pb2.Compare.LEASE
-
-    def _set_operand(self, compare: rpc_pb2.Compare, operand: int) -> None:
-        compare.lease = operand
+    _OPERAND_FIELD = "lease"
 
 
 class Value(_Target):
