@@ -442,11 +442,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         # A removed member exits with 0, as in etcd, so that a supervisor does not restart it.
         log.warning("the member is shutting down", extra={"reason": str(error)})
         return 0
-    except StartupError as error:
-        log.critical("failed to start or keep running", extra={"error": str(error)})
-        return EXIT_FAILURE
-    except OSError as error:
-        # This is a problem with the environment, such as permissions or a full disk, so it is logged without a
+    except (StartupError, OSError) as error:
+        # An OSError is a problem with the environment, such as permissions or a full disk, so it is logged without a
         # traceback.
         log.critical("failed to start or keep running", extra={"error": str(error)})
         return EXIT_FAILURE

@@ -331,11 +331,9 @@ def main(arguments: Sequence[str]) -> int:
         parser.error(f"{options.flags[0]!r} is not a flag; set the number of members with --size")
     # Make Ctrl-C raise KeyboardInterrupt, so that an interrupted start runs the cleanup below.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    directory: Path | None = options.data_dir
-    own = Path(tempfile.mkdtemp(prefix="kvserver-cluster-")) if directory is None else None
+    own = Path(tempfile.mkdtemp(prefix="kvserver-cluster-")) if options.data_dir is None else None
     try:
-        directory = own or options.data_dir
-        assert directory is not None
+        directory: Path = own or options.data_dir
         directory.mkdir(parents=True, exist_ok=True)
         directory = directory.resolve()
         places = places_of(directory, options.size, options.client_port_base, options.secure)

@@ -476,11 +476,7 @@ def _role_of(message: RoleMessage) -> Role:
 
 
 def _in_order(role: Role) -> Role:
-    return dict(sorted(role.items(), key=_by_key))
-
-
-def _by_key(item: tuple[tuple[bytes, bytes], Permission.Type.ValueType]) -> bytes:
-    return item[0][0]
+    return dict(sorted(role.items(), key=lambda item: item[0][0]))
 
 
 def _permissions(role: Role) -> list[Permission]:
@@ -505,10 +501,8 @@ class KeyRanges:
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
         """Range ends, parallel to ``_starts``. None means unbounded."""
-        for start, end in sorted(
-            ((key, exclusive_end(key, range_end)) for key, range_end in ranges),
-            key=_by_start,
-        ):
+        spans = ((key, exclusive_end(key, range_end)) for key, range_end in ranges)
+        for start, end in sorted(spans, key=lambda span: span[0]):
             if self._starts:
                 last = self._ends[-1]
                 if last is None:
@@ -541,7 +535,3 @@ class KeyRanges:
         if limit is not None and not (key < limit and range_end <= limit):
             return False
         return not range_end or key < range_end or self._starts[place - 1] < range_end
-
-
-def _by_start(item: tuple[bytes, bytes | None]) -> bytes:
-    return item[0]
