@@ -100,8 +100,7 @@ class WatchCall(StreamCall):
         try:
             request = _parse(message)
         except DecodeError as error:
-            rejection = decode_error(error, streaming=True)
-            self._end(rejection.code, rejection.message)
+            self.end(decode_error(error, streaming=True))
             return
         try:
             kind = request.WhichOneof("request_union")
@@ -112,8 +111,7 @@ class WatchCall(StreamCall):
             elif kind == "progress_request":
                 self._watches.request_progress()
         except Exception:
-            fault = internal_error("Watch")
-            self._end(fault.code, fault.message)
+            self.end(internal_error("Watch"))
 
     def on_closed(self) -> None:
         if not self._stopped:
@@ -126,7 +124,8 @@ class WatchCall(StreamCall):
             self._watches.resume()
 
     def end(self, error: KvError) -> None:
-        self._end(error.code, error.message)
+        super().end(error)
+        self.on_closed()
 
     def reject(self, error: KvError) -> None:
         """Reject an unauthorized request to create a watcher."""
@@ -145,10 +144,6 @@ class WatchCall(StreamCall):
                 self._forget(watcher.watch_id)
                 reason = _as_status(error)
                 self._control(WatchResponse(watch_id=watcher.watch_id, canceled=True, cancel_reason=reason))
-
-    def _end(self, code: int, message: str) -> None:
-        self.stream.finish(code, message)
-        self.on_closed()
 
     def _create(self, request: WatchCreateRequest) -> None:
         try:
@@ -206,8 +201,7 @@ class WatchCall(StreamCall):
             return self._send(watch_ids, revision, events)
         except Exception:
             # An unexpected error ends only this stream. If it propagated into the engine, it would stop the member.
-            fault = internal_error("Watch")
-            self._end(fault.code, fault.message)
+            self.end(internal_error("Watch"))
             return True
 
     def _send(self, watch_ids: Sequence[int], revision: int, events: list[bytes]) -> bool:

@@ -156,7 +156,8 @@ class CorruptionChecks:
             KvError: the current revision could not be read.
         """
         engine = self._engine
-        question = _REVISION.pack(await self._current_revision())
+        await outcome(self._read)
+        question = _REVISION.pack(engine.machine.store.revision)
         members = [member.member_id for member in engine.machine.membership.members()]
         asked = {member_id: asyncio.ensure_future(outcome(self._ask, member_id, question)) for member_id in members}
         try:
@@ -171,10 +172,6 @@ class CorruptionChecks:
         finally:
             for answer in asked.values():
                 answer.cancel()
-
-    async def _current_revision(self) -> int:
-        await outcome(self._read)
-        return self._engine.machine.store.revision
 
     def _read(self, done: Done) -> None:
         self._engine.read(lambda error: done(b"" if error is None else error))

@@ -276,10 +276,9 @@ class Network:
     def _reach(self, member_id: int, urls: tuple[str, ...]) -> None:
         assert self._receiver is not None
         known = self._outgoing.get(member_id)
-        if known is not None and known.urls == urls:
-            return
         if known is not None:
-            known.move(urls)
+            if known.urls != urls:
+                known.move(urls)
             return
 
         def connected() -> None:
