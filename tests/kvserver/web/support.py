@@ -164,6 +164,16 @@ class Served:
     def port(self) -> int:
         return address_of(self.web.client_urls[0]).port
 
+    @property
+    def http_urls(self) -> tuple[str, ...]:
+        """The bound URLs of ``--listen-client-http-urls``."""
+        return self.web._http_listener.urls
+
+    @property
+    def metrics_urls(self) -> tuple[str, ...]:
+        """The bound metrics URLs."""
+        return self.web._metrics_listener.urls
+
     async def connect(self, context: ssl.SSLContext | None = None) -> Raw:
         return Raw(*await asyncio.open_connection("127.0.0.1", self.port, ssl=context))
 

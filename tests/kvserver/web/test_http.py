@@ -626,7 +626,7 @@ async def test_version_and_v2_members_endpoints_return_versions_and_member_list(
 @pytest.mark.asyncio
 async def test_the_metrics_port_serves_metrics_and_health_only() -> None:
     async with serving(listen_metrics_urls=("http://127.0.0.1:0",)) as served:
-        port = int(served.web.metrics_urls[0].rpartition(":")[2])
+        port = int(served.metrics_urls[0].rpartition(":")[2])
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         for path, status in (("/metrics", b"200"), ("/health", b"200"), ("/version", b"404"), ("/v3/kv/range", b"404")):
             writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())

@@ -300,7 +300,7 @@ async def test_listener_serves_several_urls_and_unix_sockets(tmp_path: Path) -> 
         assert (await reader.read()).startswith(b"HTTP/1.1 200 OK")
         writer.close()
         await writer.wait_closed()
-        assert len(served.web.metrics_urls) == 2
+        assert len(served.metrics_urls) == 2
     assert not path.exists()
 
 
@@ -309,7 +309,7 @@ async def test_listener_serves_several_urls_and_unix_sockets(tmp_path: Path) -> 
 @pytest.mark.asyncio
 async def test_wildcard_address_listens_on_ipv4_and_ipv6(host: str, caplog: pytest.LogCaptureFixture) -> None:
     async with serving(listen_metrics_urls=(f"http://{host}:0",)) as served:
-        url = served.web.metrics_urls[0]
+        url = served.metrics_urls[0]
         assert url.startswith(f"http://{host}:")
         for address in ("127.0.0.1", "::1"):
             reader, writer = await asyncio.open_connection(address, int(url.rpartition(":")[2]))
@@ -353,7 +353,7 @@ def test_wildcard_address_falls_back_to_ipv4(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.asyncio
 async def test_grpc_on_the_metrics_port_is_refused(caplog: pytest.LogCaptureFixture) -> None:
     async with serving(listen_metrics_urls=("http://127.0.0.1:0",)) as served:
-        port = int(served.web.metrics_urls[0].rpartition(":")[2])
+        port = int(served.metrics_urls[0].rpartition(":")[2])
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(PREFACE)
         assert await reader.read() == b""
@@ -389,7 +389,7 @@ async def test_silent_connections_of_all_ports_count_towards_one_limit(
     monkeypatch.setattr("kvserver.web.server.connections_max", lambda: 3)
     monkeypatch.setattr(limits, "METRICS_CONNECTIONS_RESERVED", 2)
     async with serving(**{flag: ("http://127.0.0.1:0",)}) as served:
-        (other_url,) = served.web.http_urls + served.web.metrics_urls
+        (other_url,) = served.http_urls + served.metrics_urls
         with ExitStack() as stack:
             for port, pauses in ((served.port, 1), (int(other_url.rpartition(":")[2]), 2)):
                 for _ in range(6):

@@ -221,7 +221,7 @@ async def test_http_gateway_rejects_client_certificates_that_name_a_user_while_a
 async def test_host_whitelist_does_not_apply_to_tls_requests(authority: TestAuthority) -> None:
     both = (HTTPS, "http://127.0.0.1:0")
     async with secure(authority, host_whitelist=("good.example",), listen_client_http_urls=both) as served:
-        for url, status in zip(served.web.http_urls, (200, 421), strict=True):
+        for url, status in zip(served.http_urls, (200, 421), strict=True):
             address = address_of(url)
             context = authority.context() if address.secure else None
             client = Raw(*await asyncio.open_connection("127.0.0.1", address.port, ssl=context))
@@ -254,8 +254,8 @@ async def test_revoked_certificate_is_rejected_on_new_connections_to_every_liste
     authority.revoke(crl, form=form)
     flags = {"trusted_ca_file": str(authority.file), "client_crl_file": str(crl)}
     async with secure(authority, **flags, listen_metrics_urls=(HTTPS,), listen_client_http_urls=(HTTPS,)) as served:
-        ports = [address_of(url).port for url in (*served.web.client_urls, *served.web.http_urls)]
-        ports += [address_of(url).port for url in served.web.metrics_urls]
+        ports = [address_of(url).port for url in (*served.web.client_urls, *served.http_urls)]
+        ports += [address_of(url).port for url in served.metrics_urls]
         assert len(ports) == 3
 
         async def is_served(port: int, client: Pair) -> bool:
@@ -467,7 +467,7 @@ async def test_tls_client_port_serves_only_grpc_when_separate_http_ports_are_con
         await put_by_grpc(served, authority.context())
         assert isinstance(await refusal(served, authority.context()), asyncio.IncompleteReadError)
         assert "speaks HTTP/1.1 to --listen-client-urls, which serves gRPC only" in caplog.text
-        for url in served.web.http_urls:
+        for url in served.http_urls:
             address = address_of(url)
             context = authority.context(protocols=("h2", "http/1.1")) if address.secure else None
             reader, writer = await asyncio.open_connection("127.0.0.1", address.port, ssl=context)

@@ -11,10 +11,10 @@ from pydantic import BaseModel, Field
 from recipes import Client, ConfigStore, Service
 from recipes.config import reader_record
 from recipes.config.admin.processes import ProcessList
-from recipes.config.internals import readers_of
 from recipes.config.keys import readers_prefix
 from recipes.config.reporting.status import Progress, encode_record
 from tests.recipes.ctl.admin.commands import SECONDS
+from tests.support.config_readers import readers_of
 from tests.support.waiting import eventually
 
 Declare = Callable[..., tuple[Service, Any]]

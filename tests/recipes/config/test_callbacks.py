@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from recipes import Client, ConfigStore, HotConfig, sync
-from recipes.config.internals import readers_of
 from tests.recipes.config.readers import Declare, Settings, _short_delays, declare, kinds, shows
 from tests.recipes.config.samples import resize
+from tests.support.config_readers import readers_of
 from tests.support.waiting import eventually
 
 __all__ = ["_short_delays", "declare"]

@@ -8,10 +8,11 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, ConfigStore, HotConfig
-from recipes.config.internals import reader_record, readers_of
+from recipes.config.internals import reader_record
 from recipes.config.keys import readers_prefix
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import CANARY, OTHERS, Pool, fork, pool_config
+from tests.support.config_readers import readers_of
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 

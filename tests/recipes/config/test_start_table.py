@@ -18,13 +18,14 @@ from pydantic import BaseModel, Field
 from recipes import Client, ClientError, ConfigInvalidError, ConfigStore, HotConfig, Service
 from recipes.config import reader_record
 from recipes.config.internals import reader_record as start_reader_record
-from recipes.config.internals import readers_of, service_config
+from recipes.config.internals import service_config
 from recipes.testing import FaultProxy
 from tests.docs.guides.reader import sections
 from tests.recipes.config.commands import config
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import Pool
 from tests.recipes.ctl.admin.commands import Kvctl
+from tests.support.config_readers import readers_of
 from tests.support.waiting import SECONDS_MAX, eventually
 from tests.tools.pages import REFERENCE
 

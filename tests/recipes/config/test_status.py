@@ -17,13 +17,13 @@ from pydantic_settings import BaseSettings
 from kvserver.proto import rpc_pb2
 from recipes import Cache, Client, ConfigInvalidError, ConfigStore, Service
 from recipes.config import reader_record
-from recipes.config.internals import readers_of
 from recipes.config.keys import readers_prefix
 from recipes.config.reporting.status import Progress, encode_record, read_reports
 from recipes.ctl.inventory.permissions import permissions
 from tests.recipes.config.readers import Declare, Settings, Strict, _short_delays, declare, kinds, shows
 from tests.recipes.ctl.admin.commands import SECONDS, Kvctl, kvctl
 from tests.recipes.leases import revoke_unannounced
+from tests.support.config_readers import readers_of
 from tests.support.interceptor import Request, intercept
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually

@@ -14,7 +14,7 @@ from pydantic import Field, SecretStr, StrictInt, create_model
 from pydantic_settings import BaseSettings, SecretsSettingsSource
 
 from recipes import Client, sync
-from recipes.config.internals import reader_record, readers_of, service_config
+from recipes.config.internals import reader_record, service_config
 from recipes.config.json_schema.bases import Base
 from recipes.config.model.binding import Binding, raw_of
 from recipes.config.reading.loader import LoadedConfig, Loader
@@ -29,6 +29,7 @@ from recipes.config.secrets.settings_sources import (
 from tests.recipes.config.commands import config
 from tests.recipes.config.network import problems_of
 from tests.recipes.ctl.admin.commands import Kvctl
+from tests.support.config_readers import readers_of
 from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
