@@ -21,7 +21,6 @@ class Clock(Protocol):
 
     def monotonic(self) -> float:
         """Return seconds since an arbitrary origin; the value never decreases."""
-        ...
 
 
 class Rng(Protocol):
@@ -29,15 +28,12 @@ class Rng(Protocol):
 
     def random(self) -> float:
         """Return a float in [0, 1)."""
-        ...
 
     def randrange(self, start: int, stop: int) -> int:
         """Return an int in [start, stop)."""
-        ...
 
     def getrandbits(self, bits: int, /) -> int:
         """Return a non-negative int of that many random bits."""
-        ...
 
 
 class SystemClock:
