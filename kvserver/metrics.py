@@ -15,6 +15,7 @@ import platform
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
+from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvserver.version import ETCD_VERSION, KVSERVER_VERSION
@@ -69,12 +70,8 @@ class Histogram:
 
     def buckets(self) -> list[tuple[str, float]]:
         """Return the cumulative count for each upper bound."""
-        cumulated = 0
-        answer = []
-        for bound, count in zip((*self.bounds, float("inf")), self.counts, strict=True):
-            cumulated += count
-            answer.append(("+Inf" if bound == float("inf") else f"{bound:g}", float(cumulated)))
-        return answer
+        labels = (*(f"{bound:g}" for bound in self.bounds), "+Inf")
+        return list(zip(labels, map(float, accumulate(self.counts)), strict=True))
 
 
 Value = float | Histogram | Mapping[tuple[str, ...], float | Histogram]

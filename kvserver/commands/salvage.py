@@ -153,9 +153,7 @@ def _save(machine: StateMachine, path: Path) -> None:
     path.touch(FILE_MODE, exist_ok=False)
     try:
         with path.open("wb") as file:
-            while True:
-                if stream.done:
-                    break
+            while not stream.done:
                 file.write(run(stream.piece()))
             file.flush()
             disk_sync.fsync(file.fileno())
