@@ -6,8 +6,10 @@ import asyncio
 
 import pytest
 
-from recipes import Topic
-from tests.recipes.pubsub.groups import KEYS, publish, take, wait_for_shards
+from recipes import SizeConflictError, Topic
+from recipes.pubsub.consumer_group import shard_count
+from recipes.pubsub.consumer_group.layout import read_layout
+from tests.recipes.pubsub.groups import COUNT, KEYS, publish, take, wait_for_shards
 from tests.recipes.unreliable import lose_response
 from tests.support.interceptor import intercept
 from tests.support.waiting import eventually
@@ -70,3 +72,38 @@ async def test_shard_that_is_still_claimed_does_not_delay_the_free_ones(kv):
         await eventually(lambda: has_started([1, 2, 3]))
         await kv.revoke_lease(lease_id)
         await eventually(lambda: has_started([0, 1, 2, 3]))
+
+
+async def test_only_the_first_pages_of_messages_are_merged(kv, monkeypatch):
+    await publish(kv, range(120))
+    pages = []
+
+    async def record(request):
+        pages.append(request.message.count(KEYS.buckets.encode()))
+        return await request.send()
+
+    intercept(monkeypatch, kv, record)
+    async with Topic(kv, "orders").consume("billing") as member:
+        await take(member, 120)
+    assert [count for count in pages if count > 1] == [8]
+
+
+async def test_first_member_does_not_overwrite_a_number_of_shards_that_was_just_stored(kv, monkeypatch):
+    async def read_before_another_member_stores(*arguments):
+        layout = await read_layout(*arguments)
+        await kv.put(COUNT, "4")
+        return layout
+
+    monkeypatch.setattr(shard_count, "read_layout", read_before_another_member_stores)
+    with pytest.raises(SizeConflictError):
+        await Topic(kv, "orders").consume("billing", shards=8).open()
+
+
+async def test_number_of_shards_that_was_deleted_from_a_running_group_is_restored(kv):
+    topic = Topic(kv, "orders")
+    async with topic.consume("billing", shards=4):
+        await wait_for_shards(kv, 4)
+        await kv.delete(COUNT)
+        with pytest.raises(SizeConflictError):
+            await topic.consume("billing", shards=8).open()
+        assert (await kv.get(COUNT)).text == "4"

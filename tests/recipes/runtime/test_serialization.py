@@ -13,7 +13,7 @@ import pytest
 from pydantic import VERSION, BaseModel, Field, RootModel, SecretStr, computed_field, create_model
 
 from recipes import STM, Client, ConfigStore, Topic, Transaction
-from recipes._runtime.serialization import parse_model, to_value
+from recipes._runtime.serialization import changed_fields, parse_model, to_value
 
 
 @dataclass
@@ -175,3 +175,12 @@ class Colour(StrEnum):
 @pytest.mark.parametrize("value", ["red", Colour.RED, b"red", bytearray(b"red"), memoryview(b"red")])
 def test_text_and_bytes_of_any_type_are_stored_unchanged(value: Any) -> None:
     assert (to_value(value), type(to_value(value))) == (b"red", bytes)
+
+
+def test_changed_fields_include_extras_and_on_request_excluded_fields() -> None:
+    class Open(Loose, extra="allow"):
+        pass
+
+    given, back = Open(anything=1, scratch=2, note="a"), Open(anything=1, note="b")
+    assert changed_fields(given, back, excluded=False) == ["note"]
+    assert changed_fields(given, back, excluded=True) == ["scratch", "note"]

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from itertools import takewhile
+from unittest.mock import Mock
 
 import pytest
 
-from recipes import sync
+from recipes import Service, sync
+from recipes.jobs.queue.keys import READY, queue_base
+from recipes.pubsub.keys import TopicKeys
+from recipes.testing import compact, service_harness
 from recipes.testing.plugin import kv_env, kv_service
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -135,3 +141,93 @@ def test_harness_runs_a_retried_dead_letter_of_an_empty_topic(kv_service):
         topic.consume("billing").retry()
         harness.run_until_idle()
     assert calls == ["a", "a"]
+
+
+@pytest.mark.parametrize("kind", ["task", "subscription"])
+def test_harness_runs_a_retried_hook_whose_handler_has_no_work(kv_service, kind):
+    svc = sync.Service("billing")
+    calls = []
+    is_broken = True
+
+    def hook(letter) -> None:
+        assert not is_broken
+        calls.append("hook")
+
+    def fail(event: str) -> None:
+        raise ValueError(event)
+
+    task = svc.task(name="orders", max_tries=1, on_dead_letter=hook)(fail)
+    svc.subscribe("orders", max_tries=1, on_dead_letter=hook)(fail)
+    harness = kv_service(svc)
+    with svc:
+        if kind == "task":
+            task.enqueue("a")
+        else:
+            svc.publish("orders", "a")
+        harness.run_until_idle(allow_dead_letters=True)
+        for prefix in queue_base(task.name), TopicKeys("orders").messages:
+            svc.client.delete(prefix, prefix=True)
+        is_broken = False
+        hook_queue = svc.client.range("queues/", prefix=True)[0].key.split("/")[1]
+        assert sync.Queue(svc.client, hook_queue).retry() == 1
+        harness.run_until_idle(allow_dead_letters=True)
+        assert not svc.client.range(queue_base(hook_queue) + READY, prefix=True)
+    # The worker drops the call of a task's hook if the dead letter no longer exists.
+    assert calls == ([] if kind == "task" else ["hook"])
+
+
+@pytest.mark.asyncio
+async def test_harness_starts_a_handler_whose_first_job_was_compacted_before_the_watch(kv_service, monkeypatch):
+    svc = Service("billing")
+    calls = []
+    compacted = asyncio.Event()
+
+    @svc.task
+    async def ship() -> None:
+        calls.append("shipped")
+
+    @svc.subscribe("orders")
+    async def order(event: str) -> None:
+        await ship.enqueue()
+        await svc.client.put("later", "")
+        await compact(svc.client)
+        compacted.set()
+
+    harness = kv_service(svc)
+    wait_for_write = harness._wait_for_write
+
+    async def wait_after_the_compaction(prefix, revision):
+        await compacted.wait()
+        await wait_for_write(prefix, revision)
+
+    monkeypatch.setattr(harness, "_wait_for_write", wait_after_the_compaction)
+    async with svc:
+        await svc.publish("orders", "a")
+        await harness.arun_until_idle()
+    assert calls == ["shipped"]
+
+
+@pytest.mark.asyncio
+async def test_harness_checks_after_each_pause_although_another_client_keeps_writing(kv_service, monkeypatch):
+    svc = Service("billing")
+    pauses = []
+
+    @svc.task
+    async def ship() -> None:
+        pass
+
+    async def has_finished():
+        return not await svc.client.range(queue_base(ship.name) + READY, prefix=True)
+
+    async def write_during_the_pause(seconds):
+        pauses.append(seconds)
+        await eventually(has_finished)
+        await svc.client.put("heartbeat", "")
+
+    harness = kv_service(svc)
+    monkeypatch.setattr(service_harness, "asyncio", Mock(wraps=asyncio, sleep=write_during_the_pause))
+    async with svc:
+        await ship.options(delay=3600).enqueue()
+        await harness.arun_until_idle()
+    # A write by the worker during a check can cause another pause.
+    assert 1 <= len(pauses) < 10
