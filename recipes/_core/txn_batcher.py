@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from kvserver.limits import TXN_OPERATIONS_MAX
 from kvserver.proto.rpc_pb2 import TxnRequest, TxnResponse
 from recipes._runtime.lifecycle import result_of, start_detached
 from recipes.client.client import Client
@@ -17,9 +18,6 @@ from recipes.client.retry import is_outage
 from recipes.client.txn import Compare, Operation, Txn
 from recipes.client.types import TxnResult
 from recipes.errors import ClientError
-
-PARTS_MAX = 32
-"""Parts have up to three operations each, so a merged txn stays within the limit of 128."""
 
 
 class TxnBatcher:
@@ -39,7 +37,12 @@ class TxnBatcher:
 
     async def send(self, request: TxnRequest, *, timeout: float | None = None, read_only: bool = False) -> TxnResponse:
         """Like ``Client.rpc.kv.txn``. A merged txn has its first part's timeout, and outlives a cancelled caller."""
-        if read_only not in self._open or len(self._open[read_only][0]) == PARTS_MAX:
+        response = await self.merge(request, timeout=timeout, read_only=read_only)
+        return response or await self._client.rpc.kv.txn(request, timeout=timeout, read_only=read_only)
+
+    async def merge(self, request: TxnRequest, *, timeout: float | None, read_only: bool) -> TxnResponse | None:
+        """Return the request's part of a merged txn's response, or None if the caller has to send it alone."""
+        if read_only not in self._open or not _fit_in_one_txn([*self._open[read_only][0], request]):
             asyncio.get_running_loop().call_soon(self._open.pop, read_only, None)
             parts: list[TxnRequest] = []
             sending = start_detached(self._send_merged(parts, timeout, read_only), log_failure=False)
@@ -50,7 +53,7 @@ class TxnBatcher:
         start = sum(len(part.success) for part in parts)
         parts.append(request)
         if (merged := await result_of(sending)) is None or not merged.succeeded:
-            return await self._client.rpc.kv.txn(request, timeout=timeout, read_only=read_only)
+            return None
         responses = merged.responses[start : start + len(request.success)]
         return TxnResponse(header=merged.header, succeeded=True, responses=responses)
 
@@ -68,3 +71,7 @@ class TxnBatcher:
             if is_outage(error):
                 raise
             return None
+
+
+def _fit_in_one_txn(parts: list[TxnRequest]) -> bool:
+    return sum(max(len(part.compare), len(part.success)) for part in parts) <= TXN_OPERATIONS_MAX

@@ -18,7 +18,7 @@ def create(batcher, key, **options):
     return batcher.txn([Version(key) == 0], [Put(key, key, **options), Get(key), Get("other")], [Get(key)])
 
 
-@pytest.mark.parametrize(("parts", "txns"), [(1, 1), (32, 1), (200, 7)])
+@pytest.mark.parametrize(("parts", "txns"), [(1, 1), (42, 1), (43, 2), (200, 5)])
 async def test_each_part_of_a_merged_txn_gets_its_own_results(kv, monkeypatch, parts, txns):
     batcher = TxnBatcher(kv)
     requests = Requests(kv, monkeypatch)
@@ -59,3 +59,10 @@ async def test_cancelling_the_first_caller_does_not_affect_the_others(kv):
     await asyncio.sleep(0)
     first.cancel()
     assert (await second).range(1)[0].text == "b"
+
+
+async def test_conditions_count_against_the_limit_of_a_merged_txn(kv, monkeypatch):
+    batcher = TxnBatcher(kv)
+    requests = Requests(kv, monkeypatch)
+    assert all(await asyncio.gather(*(batcher.txn([Version("a") == 0] * 64, [Get("a")]) for _ in range(4))))
+    assert requests.sent == ["Txn"] * 2

@@ -146,13 +146,59 @@ async def test_txns_are_full_and_results_keep_their_namespace_and_revision(kv, s
     assert all(one.revision >= revision for one in found)
 
 
-@pytest.mark.parametrize("error", [DeadlineExceededError("slow"), ClientError(Code.RESOURCE_EXHAUSTED, "large")])
-async def test_reads_are_sent_separately_if_their_txn_is_too_slow_or_too_large(kv, monkeypatch, error):
+async def test_reads_are_sent_separately_if_their_txn_is_too_large(kv, monkeypatch):
     await kv.txn(then=[Put("a", "1"), Put("b", "2")])
     requests = Requests(kv, monkeypatch)
-    requests.fail("Txn", error)
+    requests.fail("Txn", ClientError(Code.RESOURCE_EXHAUSTED, "large"))
     assert [one.text for one in await read_together(kv, "ab", Client.get)] == ["1", "2"]
     assert requests.sent == ["Txn", "Range", "Range"]
+
+
+@pytest.mark.parametrize("scan", [{"sort_by": "mod"}, {"min_mod_revision": 1}])
+async def test_only_small_scans_by_revision_share_a_txn(kv, monkeypatch, scan):
+    monkeypatch.setattr("recipes.ctl.inventory.reading.batching.SCANNED_KEYS_MAX", 2)
+    await kv.txn(then=[Put(key, "") for key in ("a1", "a2", "b1", "b2", "c1", "c2", "c3")])
+    requests = Requests(kv, monkeypatch)
+    found = await read_together(kv, "abc", lambda view, key: view.range(key, prefix=True, **scan))
+    assert list(map(len, found)) == [2, 2, 3]
+    assert sorted(requests.sent) == ["Range", "Txn", "Txn"]
+
+
+async def test_large_scans_run_four_at_a_time(kv, monkeypatch):
+    monkeypatch.setattr("recipes.ctl.inventory.reading.batching.SCANNED_KEYS_MAX", 0)
+    await kv.put("a", "")
+    requests = Requests(kv, monkeypatch)
+    in_flight = []
+
+    async def record() -> None:
+        in_flight.append(requests.in_flight)
+
+    for _ in range(9):
+        requests.before("Range", record)
+    await read_together(kv, range(9), lambda view, _: view.namespaced("").range("a", sort_by="mod"))
+    assert max(in_flight) == 4
+
+
+async def test_outage_is_reported_after_one_request(kv, monkeypatch):
+    requests = Requests(kv, monkeypatch)
+    requests.fail("Txn", DeadlineExceededError("no response"))
+    with pytest.raises(DeadlineExceededError):
+        await read_together(kv, NAMES, Client.get)
+    assert requests.sent == ["Txn"]
+
+
+async def test_failed_read_cancels_the_others(kv):
+    tasks = []
+
+    async def read(client, key):
+        tasks.append(asyncio.current_task())
+        if key == "bad":
+            raise ValueError(key)
+        await asyncio.Event().wait()
+
+    with pytest.raises(ValueError, match="bad"):
+        await read_together(kv, ["slow", "bad"], read)
+    assert tasks[0].cancelling()
 
 
 async def test_error_reaches_only_the_read_that_caused_it(secured):
@@ -164,13 +210,12 @@ async def test_error_reaches_only_the_read_that_caused_it(secured):
     assert (type(error), item.text) == (CompactedError, "2")
 
 
-async def test_cancelling_the_caller_that_sends_a_txn_does_not_stop_the_others(kv, monkeypatch):
+async def test_cancelling_the_first_caller_of_a_txn_does_not_stop_the_others(kv, monkeypatch):
     await kv.put("a", "1")
     batching = BatchingClient(kv)
 
     async def cancel_sender() -> None:
         sender.cancel()
-        await asyncio.Event().wait()
 
     Requests(kv, monkeypatch).before("Txn", cancel_sender)
     sender, other = (asyncio.create_task(batching.get("a")) for _ in range(2))
@@ -182,3 +227,9 @@ async def test_conditions_of_concurrent_txns_are_evaluated(kv):
     batching = BatchingClient(kv)
     results = await asyncio.gather(*(batching.txn([Version("a") == version], [Get("a")]) for version in (0, 1)))
     assert list(map(bool, results)) == [True, False]
+
+
+async def test_writes_share_no_txn(kv):
+    batching = BatchingClient(kv)
+    first, second = await asyncio.gather(*(batching.txn(then=[Put(key, "")]) for key in "ab"))
+    assert first.revision != second.revision
