@@ -29,6 +29,13 @@ async def test_each_part_of_a_merged_txn_gets_its_own_results(kv, monkeypatch, p
     assert all(result.revision == result.range(1)[0].create_revision for result in results)
 
 
+async def test_conditions_count_against_the_limit_of_a_merged_txn(kv, monkeypatch):
+    batcher = TxnBatcher(kv)
+    requests = Requests(kv, monkeypatch)
+    assert all(await asyncio.gather(*(batcher.txn([Version("a") == 0] * 64, [Get("a")]) for _ in range(4))))
+    assert requests.sent == ["Txn"] * 2
+
+
 async def test_false_condition_and_rejection_affect_only_their_own_part(kv):
     batcher = TxnBatcher(kv)
     await kv.put("taken", "earlier")
@@ -59,10 +66,3 @@ async def test_cancelling_the_first_caller_does_not_affect_the_others(kv):
     await asyncio.sleep(0)
     first.cancel()
     assert (await second).range(1)[0].text == "b"
-
-
-async def test_conditions_count_against_the_limit_of_a_merged_txn(kv, monkeypatch):
-    batcher = TxnBatcher(kv)
-    requests = Requests(kv, monkeypatch)
-    assert all(await asyncio.gather(*(batcher.txn([Version("a") == 0] * 64, [Get("a")]) for _ in range(4))))
-    assert requests.sent == ["Txn"] * 2

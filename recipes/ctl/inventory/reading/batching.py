@@ -23,6 +23,7 @@ SCANNED_KEYS_MAX = 5000
 """etcd loads a whole range to sort or filter it by revision. Larger scans share no txn, because it would time out."""
 
 LARGE_SCANS_CONCURRENT_MAX = 4
+"""How many larger scans run at a time. Each has its own timeout, but all of them compete for the server's cores."""
 
 
 async def read_together(client: Client, items: Sequence[T], read: Callable[[Client, T], Awaitable[R]]) -> list[R]:
@@ -65,6 +66,7 @@ class BatchingClient(Client):
         response = await self._read(TxnRequest(success=[RequestOp(request_range=request)]), timeout, alone)
         if isinstance(response, RangeResponse):
             return response
+        # A server may omit the headers of a txn's operations.
         response.responses[0].response_range.header.revision = response.header.revision
         return response.responses[0].response_range
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,10 +17,13 @@ from recipes.ctl.console.server import Console
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.backlogs import queues
 from recipes.ctl.inventory.backlogs.backlog import queue_backlog
+from recipes.ctl.inventory.backlogs.topics import topic_names, topics
 from recipes.ctl.inventory.configurations import Configuration, locate
+from recipes.ctl.inventory.live.live_catalog import LiveCatalog
 from recipes.ctl.inventory.reading.batching import BatchingClient, read_together
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.errors import CompactedError, DeadlineExceededError
-from recipes.jobs.queue.keys import READY, queue_base
+from recipes.jobs.queue.keys import CLAIMS, PARKED, READY, queue_base
 from tests.recipes.ctl.console.form_client import FormClient
 from tests.support.interceptor import Requests, intercept
 
@@ -116,6 +120,31 @@ async def test_backlogs_equal_those_of_separate_reads(kv):
     assert [replace(one, read_at=0) for one in together] == [replace(one, read_at=0) for one in separate]
 
 
+async def test_backlog_orders_claims_by_age_and_counts_parked_ones_apart(kv):
+    claims = queue_base("mail") + CLAIMS
+    oldest, newest = [(await kv.put(claims + job, "worker token")).revision for job in "ba"]
+    await kv.put(claims + "c", PARKED)
+    backlog = await queue_backlog(kv, "mail")
+    assert [claim.revision for claim in backlog.claims] == [oldest, newest]
+    assert (backlog.items.running, backlog.items.parked) == (2, 1)
+
+
+async def test_catalog_dates_the_oldest_job_of_each_queue(kv, endpoint):
+    await add_queues(kv, NAMES[:2])
+    async with Client(endpoint) as root:
+        live = LiveCatalog(root, prefix=kv.namespace)
+        await live.load()
+    backlogs = [queue.backlog for queue in live.catalog.all(RecipeKind.QUEUE)]
+    assert [list(one.written) for one in backlogs] == [[one.oldest_ready] for one in backlogs] != []
+
+
+async def test_each_topic_is_listed_with_its_own_groups(kv):
+    await add_lagging_topic(kv, "orders")
+    await Topic(kv, "visits").publish("message")
+    listed = await topics(kv, dict(await topic_names(kv)))
+    assert [(one.name, one.groups) for one in listed] == [("orders", ("billing",)), ("visits", ())]
+
+
 async def test_large_payloads_are_not_downloaded(kv, sent):
     await add_queues(kv, NAMES[:8], "x" * 500_000)
     sent.clear()
@@ -177,6 +206,15 @@ async def test_large_scans_run_four_at_a_time(kv, monkeypatch):
         requests.before("Range", record)
     await read_together(kv, range(9), lambda view, _: view.namespaced("").range("a", sort_by="mod"))
     assert max(in_flight) == 4
+
+
+async def test_shared_txn_keeps_the_namespace_and_the_timeout_of_its_callers(kv, monkeypatch):
+    await kv.put("a", "")
+    send = Mock(wraps=kv.rpc.kv.txn)
+    monkeypatch.setattr(kv.rpc.kv, "txn", send)
+    found = await read_together(kv, "aa", lambda view, key: view.txn(then=[Get(key)], timeout=70))
+    assert [one.range(0).first.key for one in found] == ["a", "a"]
+    assert [call.kwargs["timeout"] for call in send.call_args_list] == [70]
 
 
 async def test_outage_is_reported_after_one_request(kv, monkeypatch):
