@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,10 +17,13 @@ from recipes.ctl.console.server import Console
 from recipes.ctl.inventory.alerts.connection import ClusterAccess
 from recipes.ctl.inventory.backlogs import queues
 from recipes.ctl.inventory.backlogs.backlog import queue_backlog
+from recipes.ctl.inventory.backlogs.topics import topic_names, topics
 from recipes.ctl.inventory.configurations import Configuration, locate
+from recipes.ctl.inventory.live.live_catalog import LiveCatalog
 from recipes.ctl.inventory.reading.batching import BatchingClient, read_together
+from recipes.ctl.inventory.reading.key_classifier import RecipeKind
 from recipes.errors import CompactedError, DeadlineExceededError
-from recipes.jobs.queue.keys import READY, queue_base
+from recipes.jobs.queue.keys import CLAIMS, PARKED, READY, queue_base
 from tests.recipes.ctl.console.form_client import FormClient
 from tests.support.interceptor import Requests, intercept
 
@@ -116,6 +120,31 @@ async def test_backlogs_equal_those_of_separate_reads(kv):
     assert [replace(one, read_at=0) for one in together] == [replace(one, read_at=0) for one in separate]
 
 
+async def test_backlog_orders_claims_by_age_and_counts_parked_ones_apart(kv):
+    claims = queue_base("mail") + CLAIMS
+    oldest, newest = [(await kv.put(claims + job, "worker token")).revision for job in "ba"]
+    await kv.put(claims + "c", PARKED)
+    backlog = await queue_backlog(kv, "mail")
+    assert [claim.revision for claim in backlog.claims] == [oldest, newest]
+    assert (backlog.items.running, backlog.items.parked) == (2, 1)
+
+
+async def test_catalog_dates_the_oldest_job_of_each_queue(kv, endpoint):
+    await add_queues(kv, NAMES[:2])
+    async with Client(endpoint) as root:
+        live = LiveCatalog(root, prefix=kv.namespace)
+        await live.load()
+    backlogs = [queue.backlog for queue in live.catalog.all(RecipeKind.QUEUE)]
+    assert [list(one.written) for one in backlogs] == [[one.oldest_ready] for one in backlogs] != []
+
+
+async def test_each_topic_is_listed_with_its_own_groups(kv):
+    await add_lagging_topic(kv, "orders")
+    await Topic(kv, "visits").publish("message")
+    listed = await topics(kv, dict(await topic_names(kv)))
+    assert [(one.name, one.groups) for one in listed] == [("orders", ("billing",)), ("visits", ())]
+
+
 async def test_large_payloads_are_not_downloaded(kv, sent):
     await add_queues(kv, NAMES[:8], "x" * 500_000)
     sent.clear()
@@ -146,13 +175,68 @@ async def test_txns_are_full_and_results_keep_their_namespace_and_revision(kv, s
     assert all(one.revision >= revision for one in found)
 
 
-@pytest.mark.parametrize("error", [DeadlineExceededError("slow"), ClientError(Code.RESOURCE_EXHAUSTED, "large")])
-async def test_reads_are_sent_separately_if_their_txn_is_too_slow_or_too_large(kv, monkeypatch, error):
+async def test_reads_are_sent_separately_if_their_txn_is_too_large(kv, monkeypatch):
     await kv.txn(then=[Put("a", "1"), Put("b", "2")])
     requests = Requests(kv, monkeypatch)
-    requests.fail("Txn", error)
+    requests.fail("Txn", ClientError(Code.RESOURCE_EXHAUSTED, "large"))
     assert [one.text for one in await read_together(kv, "ab", Client.get)] == ["1", "2"]
     assert requests.sent == ["Txn", "Range", "Range"]
+
+
+@pytest.mark.parametrize("scan", [{"sort_by": "mod"}, {"min_mod_revision": 1}])
+async def test_only_small_scans_by_revision_share_a_txn(kv, monkeypatch, scan):
+    monkeypatch.setattr("recipes.ctl.inventory.reading.batching.SCANNED_KEYS_MAX", 2)
+    await kv.txn(then=[Put(key, "") for key in ("a1", "a2", "b1", "b2", "c1", "c2", "c3")])
+    requests = Requests(kv, monkeypatch)
+    found = await read_together(kv, "abc", lambda view, key: view.range(key, prefix=True, **scan))
+    assert list(map(len, found)) == [2, 2, 3]
+    assert sorted(requests.sent) == ["Range", "Txn", "Txn"]
+
+
+async def test_large_scans_run_four_at_a_time(kv, monkeypatch):
+    monkeypatch.setattr("recipes.ctl.inventory.reading.batching.SCANNED_KEYS_MAX", 0)
+    await kv.put("a", "")
+    requests = Requests(kv, monkeypatch)
+    in_flight = []
+
+    async def record() -> None:
+        in_flight.append(requests.in_flight)
+
+    for _ in range(9):
+        requests.before("Range", record)
+    await read_together(kv, range(9), lambda view, _: view.namespaced("").range("a", sort_by="mod"))
+    assert max(in_flight) == 4
+
+
+async def test_shared_txn_keeps_the_namespace_and_the_timeout_of_its_callers(kv, monkeypatch):
+    await kv.put("a", "")
+    send = Mock(wraps=kv.rpc.kv.txn)
+    monkeypatch.setattr(kv.rpc.kv, "txn", send)
+    found = await read_together(kv, "aa", lambda view, key: view.txn(then=[Get(key)], timeout=70))
+    assert [one.range(0).first.key for one in found] == ["a", "a"]
+    assert [call.kwargs["timeout"] for call in send.call_args_list] == [70]
+
+
+async def test_outage_is_reported_after_one_request(kv, monkeypatch):
+    requests = Requests(kv, monkeypatch)
+    requests.fail("Txn", DeadlineExceededError("no response"))
+    with pytest.raises(DeadlineExceededError):
+        await read_together(kv, NAMES, Client.get)
+    assert requests.sent == ["Txn"]
+
+
+async def test_failed_read_cancels_the_others(kv):
+    tasks = []
+
+    async def read(client, key):
+        tasks.append(asyncio.current_task())
+        if key == "bad":
+            raise ValueError(key)
+        await asyncio.Event().wait()
+
+    with pytest.raises(ValueError, match="bad"):
+        await read_together(kv, ["slow", "bad"], read)
+    assert tasks[0].cancelling()
 
 
 async def test_error_reaches_only_the_read_that_caused_it(secured):
@@ -164,13 +248,12 @@ async def test_error_reaches_only_the_read_that_caused_it(secured):
     assert (type(error), item.text) == (CompactedError, "2")
 
 
-async def test_cancelling_the_caller_that_sends_a_txn_does_not_stop_the_others(kv, monkeypatch):
+async def test_cancelling_the_first_caller_of_a_txn_does_not_stop_the_others(kv, monkeypatch):
     await kv.put("a", "1")
     batching = BatchingClient(kv)
 
     async def cancel_sender() -> None:
         sender.cancel()
-        await asyncio.Event().wait()
 
     Requests(kv, monkeypatch).before("Txn", cancel_sender)
     sender, other = (asyncio.create_task(batching.get("a")) for _ in range(2))
@@ -182,3 +265,9 @@ async def test_conditions_of_concurrent_txns_are_evaluated(kv):
     batching = BatchingClient(kv)
     results = await asyncio.gather(*(batching.txn([Version("a") == version], [Get("a")]) for version in (0, 1)))
     assert list(map(bool, results)) == [True, False]
+
+
+async def test_writes_share_no_txn(kv):
+    batching = BatchingClient(kv)
+    first, second = await asyncio.gather(*(batching.txn(then=[Put(key, "")]) for key in "ab"))
+    assert first.revision != second.revision
