@@ -29,10 +29,12 @@ def new_ambiguities(text: str, active: str | None, format: DocumentFormat, schem
 
 def _ambiguities(text: str, format: DocumentFormat, schema: Schema) -> Iterator[tuple[str, str]]:
     try:
-        plain = read_document(text, format)
-    except ValueError:
+        # Only YAML has numbers in base 60.
+        plain = read_document(text, format) if format == "yaml" else None
+        repeated = repeated_fields(text, format)
+    except (ValueError, RecursionError):
         return
-    for name, lost in repeated_fields(text, format).items():
+    for name, lost in repeated.items():
         if any(isinstance(value, dict | yaml.MappingNode) for value in lost):
             yield f"{name} {lost}", f"the section {name} occurs twice, and only the last one is read: merge the two"
     for path, value in walk(plain):
