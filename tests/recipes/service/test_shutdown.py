@@ -416,7 +416,7 @@ def test_interpreter_exit_does_not_hang_on_an_abandoned_handlers_thread_pool(lau
     program = launch("""
         import atexit
         from recipes.service import shutdown
-        exit_hooks.POOL_SECONDS_MAX = 0
+        shutdown.POOL_SECONDS_MAX = 0
         signal.signal(signal.SIGINT, signal.default_int_handler)
         atexit.register(say, "exit handlers ran")
         ThreadPoolExecutor(1).submit(sleep_forever)
