@@ -74,4 +74,10 @@ class TxnBatcher:
 
 
 def _fit_in_one_txn(parts: list[TxnRequest]) -> bool:
-    return sum(max(len(part.compare), len(part.success)) for part in parts) <= TXN_OPERATIONS_MAX
+    # The operations of a nested txn, as in a claim, count towards the limit too.
+    nested = max((_size(operation.request_txn) for operation in parts[-1].success), default=0)
+    return sum(map(_size, parts)) + nested <= TXN_OPERATIONS_MAX
+
+
+def _size(txn: TxnRequest) -> int:
+    return max(len(txn.compare), len(txn.success), len(txn.failure))
