@@ -28,12 +28,11 @@ from kvserver.proto.rpc_pb2 import (
     RangeResponse,
     ResponseHeader,
 )
-from kvserver.request_budget import RequestBudget, RequestShares, Reservation
+from kvserver.request_budget import RequestBudget
 from kvserver.web.server import WebServer
 from kvserver.wire.server import GrpcServer, RequestHead, Responder, ServerStream, StreamMethod, UnaryMethod
 from tests.kvserver.api.fakes import FakeUsers
 from tests.support.certificates import TestAuthority
-from tests.support.clock import Clock
 
 HAS_WEBSOCKETS = tornado.version_info >= (6, 6)
 needs_websockets = pytest.mark.skipif(not HAS_WEBSOCKETS, reason="with this Tornado, a handshake gets 501")
@@ -256,17 +255,6 @@ def handled_calls(served: Served) -> dict[tuple[str, str], int]:
     pattern = r'^grpc_server_handled_total{grpc_code="(\w+)",grpc_method="(\w+)".*} ([1-9]\d*)$'
     found = re.findall(pattern, served.web.metrics.render().decode(), re.MULTILINE)
     return {(method, code): int(count) for code, method, count in found}
-
-
-class SpentBudget:
-    """A budget whose room for large requests is taken."""
-
-    def __init__(self) -> None:
-        self.timer = Clock()
-        self.budget = RequestBudget(RequestShares(200_000, 1_000_000), self.timer.call_later)
-        self.holder = Reservation(self, pytest.fail, pytest.fail)
-        self.budget.update(self.holder, 200_000, 200_000)
-        self.budget.complete(self.holder)
 
 
 @asynccontextmanager

@@ -9,7 +9,8 @@ import pytest
 
 from kvserver import limits
 from tests.kvserver.web.http2_client import connected
-from tests.kvserver.web.support import Served, SpentBudget, handled_calls, serving
+from tests.kvserver.web.spent_budget import SpentBudget
+from tests.kvserver.web.support import Served, handled_calls, serving
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio

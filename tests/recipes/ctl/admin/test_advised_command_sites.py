@@ -67,7 +67,7 @@ MENTIONS = {
     "readiness: env",
     "readiness: run",
     "reader_record: config status",
-    "variables: template",
+    "env: template",
     "model_editor: config",
     "model_editor: config publish",
     "publish: config publish",

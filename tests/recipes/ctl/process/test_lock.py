@@ -45,12 +45,12 @@ async def test_kvctl_forced_lock_release_prints_the_holder_and_stops_the_holders
 
 
 async def test_command_in_the_manual_breaks_a_lock(endpoint: str, kv: Client) -> None:
-    page = await asyncio.to_thread((Path(__file__).parents[4] / "docs/reference/locks.md").read_text, "utf-8")
-    (command,) = re.findall(r"## Break a lock\s+`kvctl (.+?)`", page)
+    page = await asyncio.to_thread((Path(__file__).parents[4] / "docs/troubleshooting.md").read_text, "utf-8")
+    (command,) = re.findall(r"^kvctl (locks release .+)", page, re.MULTILINE)
     async with Lock(kv, "locks/nightly", ttl=200, on_lost="event") as held:
         assert await kv.get("locks/nightly") is None
         assert (await kv.range("locks/nightly/", prefix=True)).count == 1
-        arguments = command.replace("NAME", "locks/nightly").replace("TOKEN", str(held.fencing_token)).split()
+        arguments = command.replace("42", str(held.fencing_token)).split()
         assert (await kvctl_here(endpoint, *arguments))[0] == 0
         await eventually(held.lost.is_set)
 
