@@ -79,6 +79,8 @@ def test_console_pauses_a_group_skips_its_stuck_message_and_resumes_it(browser, 
         browser.see("invoices is retrying")
         browser.click("Pause")
         browser.see("Paused invoices", "invoices is paused since")
+        # On a phone the button is below the visible area, and WebDriver does not wait for smooth scrolling.
+        browser.driver.execute_script("scrollTo({top: document.body.scrollHeight, behavior: 'instant'})")
         browser.click("Skip this message")
         browser.see("It becomes a dead letter")
         browser.click("Skip")
