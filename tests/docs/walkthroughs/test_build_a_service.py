@@ -76,7 +76,7 @@ def test_shop_runs_in_two_processes_on_postgresql_with_the_role_from_the_deploy_
                 # An open transaction on the fence's rows stands for a frozen holder.
                 with engine.begin() as frozen:
                     frozen.execute(text("SELECT * FROM recipes_fence FOR UPDATE"))
-                    assert buy().status_code == 500
+                    assert buy().status_code == 409
                 assert query("SELECT sold FROM items") == 1
             finally:
                 shop.terminate()
