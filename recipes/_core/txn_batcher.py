@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from kvserver.limits import TXN_OPERATIONS_MAX
 from kvserver.proto.rpc_pb2 import TxnRequest, TxnResponse
-from recipes._runtime.lifecycle import result_of, start_detached
+from recipes._runtime.lifecycle import mark_retrieved, result_of, start_detached
 from recipes.client.client import Client
 from recipes.client.retry import is_outage
 from recipes.client.txn import Compare, Operation, Txn
@@ -46,8 +46,7 @@ class TxnBatcher:
             asyncio.get_running_loop().call_soon(self._open.pop, read_only, None)
             parts: list[TxnRequest] = []
             sending = start_detached(self._send_merged(parts, timeout, read_only), log_failure=False)
-            # Retrieve the error, because asyncio would log it if all callers have been cancelled.
-            sending.add_done_callback(lambda task: task.cancelled() or task.exception())
+            sending.add_done_callback(mark_retrieved)
             self._open[read_only] = parts, sending
         parts, sending = self._open[read_only]
         start = sum(len(part.success) for part in parts)
